@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import yaml
 
-from agent.errors import InspectionError, KernelError, ReadError
+from agent.errors import InspectionError, KernelError
 from agent.proxy.config.value_types import parse_duration
 from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
 
@@ -106,7 +106,7 @@ def exit_on_read_error(subject: str = "rules") -> Iterator[None]:
     """Turn an error in reading from the kernel into a Failure with exit status 2."""
     try:
         yield
-    except (InspectionError, KernelError, ReadError) as error:
+    except (InspectionError, KernelError) as error:
         raise Failure(f"cannot read the {subject}: {error}", EXIT_CANNOT_INSPECT) from error
 
 

@@ -26,7 +26,7 @@ from agent.diagnostics.probe.model import MAX_ENDPOINTS
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
-from agent.errors import KernelError, ReadError
+from agent.errors import KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.loader import settings_options
@@ -123,7 +123,7 @@ def complete_target(_: click.Context, __: click.Parameter, incomplete: str) -> l
         names.add(rule.service)
         return False  # don't read its chains
 
-    with contextlib.suppress(KernelError, ReadError):
+    with contextlib.suppress(KernelError):
         reader = detect_reader(default_config(), SubprocessRunner())
         for family in Family:
             if not isinstance(reader, Absence):

@@ -89,7 +89,7 @@ def measure(meter: ConnectionMeter, order: str) -> Reading:
     """Take a reading, and sort its rows by ``order``, which is a key of ``SORT_KEYS``.
 
     Raises:
-        ReadError, KernelError: The counters can't be read.
+        KernelError: The counters can't be read.
     """
     reading = meter.read()
     reading.rows.sort(key=SORT_KEYS[order])

@@ -109,7 +109,7 @@ class FullAudit:
 
         try:
             result.kernel = yield from self._check_kernel(family.name)
-        except (KernelError, OSError, ReadError) as error:
+        except (KernelError, OSError) as error:
             result.kernel_error = str(error)
         return result
 
@@ -161,7 +161,7 @@ def _audit_and_repair(
                 found += drift or ()
                 yield _POLL_SECONDS if drift is None else 0.0
                 yield from wait()
-        except (ReadError, KernelError) as failure:
+        except KernelError as failure:
             error = str(failure)
         if found and is_written():
             repair(found)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.daemon.preflight import has_net_admin
 from agent.errors import KernelError
-from agent.linux.subprocess_runner import SubprocessRunner, is_transient
+from agent.linux.subprocess_runner import SubprocessRunner
 from agent.modes import configured_mode
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def choose_mode(loaded: LoadedConfig) -> LoadedConfig:
         with logs.silenced():
             mode.probe()
     except KernelError as error:
-        if is_transient(error):
+        if error.is_transient:
             return _with_warning(
                 loaded,
                 f"cannot check whether this node supports {mode.name} mode, which replaces ipvs"

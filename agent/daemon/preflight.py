@@ -17,10 +17,9 @@ from agent.errors import (
     KernelError,
     LeftoverError,
     PrivilegeError,
-    ReadError,
 )
 from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
-from agent.linux.subprocess_runner import SubprocessRunner, is_transient
+from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import (
     ROUTE_LOCALNET,
     TCP_BE_LIBERAL,
@@ -66,8 +65,8 @@ def probe(mode: ProxyMode, is_stopping: Callable[[], bool]) -> Capabilities:
     while True:
         try:
             return mode.probe()
-        except (KernelError, ReadError) as error:
-            if not is_transient(error) or is_stopping():
+        except KernelError as error:
+            if not error.is_transient or is_stopping():
                 raise
             log.warning("cannot check the node, retrying", error=str(error))
             time.sleep(1.0)

@@ -96,7 +96,7 @@ def explain_target(
     Raises:
         NoRulesError: The target has no rules and, with ``connect``, no address to probe either.
         InspectionError: The node runs kube-proxy, whose rules aren't read.
-        ReadError, KernelError: The rules or routes can't be read.
+        KernelError: The rules or routes can't be read.
     """
     source = _source(client) if client else None
     if is_loopback(client) and not (target.service or target.address):

@@ -50,7 +50,7 @@ def add_probes(report: Verification, config: Config, runner: Runner) -> None:
     Other failures are listed as inconclusive. They may be due to a policy or to one broken Service.
 
     Raises:
-        ReadError, KernelError: The rules or routes can't be read.
+        KernelError: The rules or routes can't be read.
     """
     reader = detect_reader(config, runner)
     tunnels = _to_vxlan_ports()

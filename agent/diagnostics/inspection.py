@@ -63,7 +63,7 @@ def inspect_node(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
     """Answer a request. The rules are read last, because probes can get a dead node ejected.
 
     Raises:
-        ReadError, KernelError: The rules or routes can't be read.
+        KernelError: The rules or routes can't be read.
     """
     report = send_traffic(request, config, runner)
     if not request.destinations:
@@ -175,7 +175,7 @@ def add_rules(
     """Add the requested rules to a report, with the ejections and findings that concern them.
 
     Raises:
-        ReadError, KernelError: The rules or routes can't be read.
+        KernelError: The rules or routes can't be read.
     """
     families = {destination.family for destination in request.destinations}
     rules = {}

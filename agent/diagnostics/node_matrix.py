@@ -64,7 +64,7 @@ class NodeMatrix:
     ``named`` has the client that the user named, if any.
 
     Raises:
-        ReadError, KernelError: The rules or routes can't be read.
+        KernelError: The rules or routes can't be read.
     """
 
     def __init__(

@@ -12,7 +12,7 @@ import msgspec
 
 from agent.addresses import Family
 from agent.diagnostics.readers.iptables import other_backend_with_rules
-from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError, LeftoverError, ReadError
+from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError
 from agent.linux.agent_socket import ask_agent
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import routes_localnet
@@ -109,7 +109,7 @@ def verify_node(timeout: float) -> Verification:
             if state.last_sync:
                 result.findings += _leftovers(Family(state.family), status.mode, report.backend)
         result.findings += _open_loopback()
-    except (KernelError, LeftoverError, ReadError) as error:
+    except KernelError as error:
         result.not_checked.append(f"other proxies' rules and the guard for 127.0.0.1: {error}")
 
     if status.state is AgentState.DEGRADED and not (result.findings or result.warnings):

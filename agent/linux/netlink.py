@@ -18,7 +18,12 @@ import sys
 from typing import TYPE_CHECKING, Self
 
 from agent.addresses import Family
-from agent.errors import DumpInterruptedError, NetlinkError, as_kernel_error, error_from_errno
+from agent.errors import (
+    DumpInterruptedError,
+    NetlinkError,
+    as_kernel_error,
+    error_from_errno,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -177,7 +182,7 @@ class NetlinkSocket:
         _raise_on_error(action, data[last:])
         if interrupted:
             text = f"{action}: the table changed while it was being read; try again"
-            raise DumpInterruptedError(text, errno.EINTR)
+            raise DumpInterruptedError(text)
 
     def dump_all(self, action: str, family: int, kind: int, body: bytes = b"") -> bytes:
         """Return a whole dump, retrying if it is interrupted. Use ``messages`` to split it.

@@ -41,7 +41,7 @@ def query(action: str, open_socket: Callable[[], Any], read: Callable[[Any], Res
             raise error_from_errno(action, error.code) from error
         except OSError as error:
             raise error_from_errno(action, error.errno or errno.EIO) from error
-    raise DumpInterruptedError(f"{action}: the table keeps changing during the dump", errno.EINTR)
+    raise DumpInterruptedError(f"{action}: the table keeps changing during the dump")
 
 
 def as_text(name: str | bytes) -> str:

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from agent.errors import (
     CpuTimeoutError,
     KernelError,
+    RestoreError,
+    RestoreErrorKind,
     ToolMissingError,
     ToolTimeoutError,
     as_kernel_error,
 )
-from agent.linux.tool_failures import describes_shortage
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -39,14 +40,6 @@ _INHERITED_VARIABLES = ("XTABLES_LOCKFILE", "XTABLES_LIBDIR")
 #: The command prefix for running a Python module. Without ``-P``, Python would import from the
 #: working directory first, where other users may be able to create files.
 PYTHON_MODULE = (sys.executable, "-P", "-m")
-#: The ``strerror`` messages for EAGAIN, EINTR and ENOMEM, after which a retry may succeed.
-TRANSIENT_ERRORS = (
-    "Resource temporarily unavailable",
-    "Interrupted system call",
-    "Cannot allocate memory",
-)
-#: What iptables-legacy prints when it gives up waiting for the xtables lock.
-LOCKED = ("holding the xtables lock", "Stopped waiting after")
 #: Maps the errno of a failed spawn to the resource limit that the user should raise.
 _LIMITS = {
     errno.EMFILE: "the open file limit (ulimit -n)",
@@ -136,6 +129,21 @@ class ChildProcess:
                 os.killpg(self._process.pid, signal.SIGKILL)
 
 
+def run_transaction(runner: Runner, argv: Sequence[str], text: str, timeout: float) -> ToolResult:
+    """Pass a transaction to a tool that writes rules. A nonzero exit status doesn't raise.
+
+    Raises:
+        RestoreError: The tool didn't start or timed out. Only a write can be ``TOO_SLOW``: a read
+            that times out is no reason to shrink transactions, or to blame their contents.
+    """
+    try:
+        return runner.run(argv, stdin=text, timeout=timeout)
+    except KernelError as error:
+        is_too_slow = isinstance(error, CpuTimeoutError)
+        kind = RestoreErrorKind.TOO_SLOW if is_too_slow else RestoreErrorKind.BROKEN
+        raise RestoreError(str(error), kind, is_transient=error.is_transient) from error
+
+
 def _timeout_error(argv: Sequence[str], pid: int, timeout: float) -> ToolTimeoutError:
     """Reap a process that was killed after ``timeout`` seconds, and return the error to raise."""
     _, _, usage = os.wait4(pid, 0)
@@ -150,27 +158,8 @@ def _timeout_error(argv: Sequence[str], pid: int, timeout: float) -> ToolTimeout
 def _start_error(program: str, error: OSError) -> KernelError:
     text = f"{program} cannot be started: {error.strerror}"
     if limit := _LIMITS.get(error.errno or 0):
-        return KernelError(f"{text}; raise {limit}")
+        return KernelError(f"{text}; raise {limit}", is_transient=True)
     return ToolMissingError(f"{text}; install it or correct its permissions")
-
-
-def is_transient(error: BaseException | None) -> bool:
-    """Return whether an error, or any in its ``__cause__`` chain, may go away on a retry.
-
-    That covers timeouts, xtables lock contention, and running out of memory, file descriptors or
-    processes. Such an error says nothing about which features the node has.
-    """
-    if error is None:
-        return False
-    message = str(error)
-    is_busy = any(phrase in message for phrase in (*TRANSIENT_ERRORS, *LOCKED))
-    is_shortage = describes_shortage(message)
-    return is_busy or is_shortage or is_timeout(error) or is_transient(error.__cause__)
-
-
-def is_timeout(error: BaseException) -> bool:
-    """Return whether an error is a ``ToolTimeoutError``, or was directly caused by one."""
-    return isinstance(error, ToolTimeoutError) or isinstance(error.__cause__, ToolTimeoutError)
 
 
 def cpu_seconds_with_children() -> float:

@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from agent.errors import HostError, ReadError, RestoreError, as_kernel_error
+from agent.errors import KernelError, as_kernel_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -85,7 +85,7 @@ def enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
     if value != 1 and os.access(ROOT / ROUTE_LOCALNET, os.W_OK):
         try:
             write_guard()
-        except (HostError, ReadError, RestoreError) as error:
+        except KernelError as error:
             reason = f"cannot write the rule that protects loopback services: {error}"
             return SysctlResult(
                 name=ROUTE_LOCALNET, wanted=1, before=value, result="refused", reason=reason

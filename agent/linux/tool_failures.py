@@ -24,6 +24,14 @@ class Cause(NamedTuple):
     advice: str
 
 
+#: The ``strerror`` messages for EAGAIN, EINTR and ENOMEM, after which a retry may succeed.
+TRANSIENT_ERRORS = (
+    "Resource temporarily unavailable",
+    "Interrupted system call",
+    "Cannot allocate memory",
+)
+#: What iptables-legacy prints when it gives up waiting for the xtables lock.
+LOCKED = ("holding the xtables lock", "Stopped waiting after")
 OWNED_TABLE = Cause(
     RestoreErrorKind.BROKEN,
     "another process owns the table (flag 'owner'): find it with 'nft list ruleset' and stop it",
@@ -83,9 +91,10 @@ _CAUSES = {
 }
 
 
-def describes_shortage(message: str) -> bool:
-    """Return whether an error message says that memory or file descriptors ran out."""
-    return find_cause(0, message) in {_NO_FILES, _NO_MEMORY} or _KILLED.advice in message
+def is_transient_failure(status: int, stderr: str) -> bool:
+    """Return the ``KernelError.is_transient`` of a failed run, given as for ``find_cause``."""
+    is_busy = any(phrase in stderr for phrase in (*TRANSIENT_ERRORS, *LOCKED))
+    return is_busy or find_cause(status, stderr) in {_NO_FILES, _NO_MEMORY, _KILLED}
 
 
 def find_cause(status: int, stderr: str) -> Cause | None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from agent import logs
 from agent.backoff import backoff_delay
-from agent.errors import KernelError, ReadError, as_kernel_error
+from agent.errors import KernelError, as_kernel_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,7 +28,7 @@ def retry_seconds(retries: int) -> float:
 
 
 def run_in_background(name: str, task: Callable[[], T]) -> Future[T]:
-    """Run ``task`` once in a new thread. The future gets its result, KernelError or ReadError."""
+    """Run ``task`` once in a new thread. The future gets its result or KernelError."""
     future = Future[T]()
     future.set_running_or_notify_cancel()
 
@@ -36,7 +36,7 @@ def run_in_background(name: str, task: Callable[[], T]) -> Future[T]:
         try:
             with as_kernel_error(name):
                 future.set_result(task())
-        except (KernelError, ReadError) as error:
+        except KernelError as error:
             future.set_exception(error)
 
     # Use a daemon thread, not an executor, so that a hung task can't keep Python from exiting.

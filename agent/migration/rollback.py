@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from agent import modes as registry
 from agent.addresses import Family
-from agent.errors import KernelError, PrivilegeError, ReadError
+from agent.errors import HostError, KernelError, PrivilegeError
 from agent.linux import conntrack, sysctl
 from agent.linux.agent_socket import agent_is_running
 from agent.linux.local_http import LocalHttpError
@@ -57,7 +57,9 @@ def wait_for_kube_proxy(metrics_port: int, timeout: float, report: Callable[[str
     while True:
         try:
             return _require_kube_proxy(metrics_port)
-        except (KubeProxyNotReadyError, LocalHttpError, ReadError) as error:
+        except HostError:
+            raise
+        except (KubeProxyNotReadyError, LocalHttpError, KernelError) as error:
             if time.monotonic() >= deadline:
                 raise KubeProxyNotReadyError(str(error)) from error
             if str(error) != reason:
@@ -166,7 +168,7 @@ def _delete_stale_udp_flows(mode: ProxyMode) -> list[CleanupResult]:
     """
     try:
         return [_delete_flows_to_unknown_endpoints(mode, family) for family in Family]
-    except (KernelError, ReadError) as error:
+    except KernelError as error:
         problem = f"cannot delete stale UDP flows: {error}. Restart kube-proxy to delete them"
         return [CleanupResult("conntrack", problems=(problem,))]
 

@@ -40,7 +40,7 @@ class InstalledServices(NamedTuple):
     Attributes:
         destinations: Each address as ``(protocol, IP, port)``. The IP is "" for a node port.
         endpoint_ips: Returns at least the endpoint IPs of the given destinations. It reads more
-            rules, so it can be slow, and can raise KernelError or ReadError.
+            rules, so it can be slow, and can raise KernelError.
     """
 
     destinations: set[SocketAddress]
@@ -109,7 +109,7 @@ class ProxyMode(Protocol):
         """
 
     def has_loopback_guard(self) -> bool:
-        """Return whether that rule is in the kernel. Raises KernelError or ReadError on failure."""
+        """Return whether that rule is in the kernel. Raises KernelError on failure."""
 
     def kernel_facts(self, family: Family, facts: KernelFacts, /) -> KernelFacts:
         """Return ``facts`` updated with the optional kernel features that the rules can use now.
@@ -149,13 +149,13 @@ class ProxyMode(Protocol):
 
         Unlike ``proxies`` and ``installed_services``, this is quick even with many Services.
 
-        Raises KernelError or ReadError if the rules can't be read.
+        Raises KernelError if the rules can't be read.
         """
 
     def installed_services(self, family: Family) -> InstalledServices:
         """Read the Services in onenth's or kube-proxy's rules, including those without endpoints.
 
-        Raises KernelError or ReadError if the rules can't be read.
+        Raises KernelError if the rules can't be read.
         """
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:

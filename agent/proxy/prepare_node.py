@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.errors import KernelError, ReadError, RestoreError
+from agent.errors import KernelError
 from agent.linux import conntrack
 from agent.linux.sysctl import (
     ROUTE_LOCALNET,
@@ -46,7 +46,7 @@ def prepare_node(
     if Family.V4 in families and routes_localnet():
         # Whoever turned it on, don't leave the node exposed until the first sync. That sync writes
         # the same rules, and reports it if it can't.
-        with contextlib.suppress(KernelError, ReadError, RestoreError):
+        with contextlib.suppress(KernelError):
             mode.write_loopback_guard()
     if _serves_localhost(config, families):
         results.append(enable_route_localnet(mode.write_loopback_guard))

@@ -359,7 +359,7 @@ class Reporter:
         details = {"error_kind": "unreadable"}
         if isinstance(error, RestoreError):
             details = {"error_kind": error.kind.value, "table": error.table, "rule": error.rule}
-            details["service"] = str(error.service or "")
+            details["service"] = error.service
         if not has_services:
             details["effect"] = f"none while no Service has an {family.value} address"
             details["remedy"] = family_remedy(family.value)

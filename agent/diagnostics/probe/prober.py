@@ -18,7 +18,7 @@ from agent.diagnostics.probe.model import RUN_MASK, Fate, Origin, Outcome, Probe
 from agent.diagnostics.probe.send import find_ingress, injector, local_sender
 from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
 from agent.diagnostics.probe.trace import DROP, TraceSocket
-from agent.errors import KernelError, LeftoverError, RestoreError
+from agent.errors import KernelError, RestoreError
 from agent.failover.packets import SYN
 from agent.linux.interface_addresses import list_node_addresses, pod_interfaces
 from agent.linux.nft.runner import NftRunner
@@ -131,7 +131,7 @@ def send_probes(runner: Runner, config: Config, batch: Batch, delay: float | Non
         list_scratch_interfaces().remove()
         with contextlib.ExitStack() as stack:
             return _Prober(runner, config, batch, stack).probe(delay)
-    except (KernelError, LeftoverError, OSError, RestoreError) as error:
+    except (KernelError, OSError) as error:
         return ProbeReport(skipped=(f"No probes were traced: {error}.",))
 
 

@@ -12,7 +12,7 @@ A reader's ``where`` is ``iptables-nft``, ``iptables-legacy`` or ``nftables``. I
   reuse what they have read, it always asks the kernel. ``is_wanted`` selects Service ports by name,
   and for the others, only the destinations are read.
 
-They raise ReadError or KernelError if the rules can't be read.
+They raise KernelError if the rules can't be read.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def detect_reader(config: Config, runner: Runner) -> RuleReader | Absence:
     running. If there are rules in both modes, packets meet those of nftables mode first.
 
     Raises:
-        ReadError, KernelError: The rules can't be read.
+        KernelError: The rules can't be read.
     """
     if kube_proxy_is_running():
         return Absence.KUBE_PROXY

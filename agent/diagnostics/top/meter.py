@@ -93,7 +93,7 @@ class ConnectionMeter:
         """Take a reading, with rates averaged over the time since the previous call.
 
         Raises:
-            ReadError: The counters can't be read.
+            KernelError: The counters can't be read.
             HostError: A required binary or privilege is missing.
             KernelError: The failover table can't be read.
         """

@@ -11,11 +11,17 @@ from agent.errors import (
     RestoreError,
     RestoreErrorKind,
     ToolMissingError,
-    as_restore_error,
 )
 from agent.linux import nftables_netlink
-from agent.linux.subprocess_runner import TRANSIENT_ERRORS, find, stderr_excerpt
-from agent.linux.tool_failures import MISSING_MODULE, OWNED_TABLE, Cause, find_cause
+from agent.linux.subprocess_runner import find, run_transaction, stderr_excerpt
+from agent.linux.tool_failures import (
+    MISSING_MODULE,
+    OWNED_TABLE,
+    TRANSIENT_ERRORS,
+    Cause,
+    find_cause,
+    is_transient_failure,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -79,7 +85,10 @@ class NftRunner:
         """Run nft and return its stdout. Raises ReadError on a nonzero exit status."""
         finished = self.run(*arguments, timeout=timeout)
         if finished.status != 0:
-            raise ReadError(f"{self.program} {' '.join(arguments)} failed: {error_text(finished)}")
+            raise ReadError(
+                f"{self.program} {' '.join(arguments)} failed: {error_text(finished)}",
+                is_transient=is_transient_failure(finished.status, finished.err),
+            )
         return finished.out
 
     def write(self, commands: str, *, table: str, check: bool = False) -> None:
@@ -97,8 +106,7 @@ class NftRunner:
                 timeouts and a failure to start nft.
         """
         arguments = ("--check", "--file", "-") if check else ("--file", "-")
-        with as_restore_error():
-            finished = self.run(*arguments, stdin=commands)
+        finished = run_transaction(self._runner, [str(self.program), *arguments], commands, TIMEOUT)
         if finished.status == 0:
             return
 
@@ -109,7 +117,8 @@ class NftRunner:
             reason = f"the kernel rejected '{expression}' ({error_name})"
         text = f"{what} failed with status {finished.status}: {reason}"
         kind, advice = cause_of(finished.status, finished.err)
-        raise RestoreError(f"{text}; {advice}" if advice else text, kind)
+        is_transient = is_transient_failure(finished.status, finished.err)
+        raise RestoreError(f"{text}; {advice}" if advice else text, kind, is_transient=is_transient)
 
 
 def error_text(finished: ToolResult) -> str:

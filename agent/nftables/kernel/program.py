@@ -14,13 +14,11 @@ from agent import logs
 from agent.addresses import PROTOCOL_NUMBERS, Family
 from agent.errors import (
     HostError,
-    KernelError,
     RestoreError,
-    as_read_error,
 )
 from agent.linux import nftables_netlink
 from agent.linux.nft.runner import NftRunner
-from agent.linux.subprocess_runner import SubprocessRunner, is_transient
+from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.worker import run_in_background
 from agent.nftables.kernel import calico
 from agent.nftables.rules.chains import AFFINITY_OVERFLOWS, TABLE, endpoint_maps
@@ -64,8 +62,8 @@ def probe(runner: Runner) -> Capabilities:
             commands = probe_commands(NodeConfig(family, ""))
             nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
         except RestoreError as error:
-            if is_transient(error):
-                raise KernelError(str(error)) from error
+            if error.is_transient:
+                raise
             missing[family] = str(error)
 
     if len(missing) == len(Family):
@@ -83,7 +81,7 @@ def probe(runner: Runner) -> Capabilities:
 class Nft:
     """Reads and writes one IP family's ``onenth`` table. Implements ``NftablesKernel``.
 
-    Methods that read from the kernel raise ReadError on failure.
+    Methods that read from the kernel raise KernelError on failure.
     """
 
     def __init__(self, family: Family, runner: Runner, ruleset: Ruleset) -> None:
@@ -105,11 +103,9 @@ class Nft:
 
     def existing(self) -> ExistingTable:
         """Return the names of the table's chains, sets and maps, read over netlink."""
-        with as_read_error():
-            chains = nftables_netlink.use_counts(self._family, TABLE)
-            return ExistingTable(chains, nftables_netlink.set_names(self._family, TABLE))
+        chains = nftables_netlink.use_counts(self._family, TABLE)
+        return ExistingTable(chains, nftables_netlink.set_names(self._family, TABLE))
 
-    @as_read_error()
     def listing(self) -> str:
         """Return the output of ``nft list table``, or "" if the table doesn't exist."""
         return list_table(self._family, self._runner)
@@ -117,7 +113,6 @@ class Nft:
     def start_listing(self) -> Future[str]:
         """Like ``listing``, but in a background thread."""
 
-        @as_read_error()
         def listing() -> str:
             return list_table(self._family, SubprocessRunner(), timeout=_LISTING_TIMEOUT_SECONDS)
 
@@ -129,25 +124,20 @@ class Nft:
         Returns False if the ``kube-proxy`` table is only the stub that onenth keeps so that Calico
         auto-detects nftables.
         """
-        with as_read_error():
-            return calico.has_kube_proxy_table(self._family)
+        return calico.has_kube_proxy_table(self._family)
 
-    @as_read_error()
     def outline(self, chains: Iterable[str]) -> TableOutline:
         """Return the outline of the table and the named chains."""
         return self.commits.outline(self._family, TABLE, chains)
 
-    @as_read_error()
     def has_element(self, name: str, key: str) -> bool:
         """Return whether a set or map exists and has this key, which is in nft syntax."""
         return nftables_netlink.has_element(self._family, TABLE, name, encode_key(name, key))
 
-    @as_read_error()
     def set_size(self, name: str, limit: int) -> int:
         """Count the elements of a set or map, but stop at ``limit``. A missing set has none."""
         return len(nftables_netlink.set_keys(self._family, TABLE, name, limit))
 
-    @as_read_error()
     def affinity_overflows(self) -> set[int]:
         """Return the elements of the set ``AFFINITY_OVERFLOWS``, or none if it is missing."""
         keys = nftables_netlink.set_keys(self._family, TABLE, AFFINITY_OVERFLOWS)

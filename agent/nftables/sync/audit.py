@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Audit(TableChecks):
-    """Checks one IP family's table for drift. Failed reads raise ReadError.
+    """Checks one IP family's table for drift. Failed reads raise KernelError.
 
     Attributes:
         handle: The kernel's ID for the table that the last full sync wrote to.

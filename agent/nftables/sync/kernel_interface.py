@@ -23,7 +23,8 @@ class ExistingTable(NamedTuple):
 class NftablesKernel(Protocol):
     """Access to onenth's nftables table for one IP family.
 
-    Rejected commands raise ``RestoreError`` and change nothing. Failed reads raise ``ReadError``.
+    Rejected commands raise ``RestoreError`` and change nothing. Failed reads raise
+    ``KernelError``.
     """
 
     @property

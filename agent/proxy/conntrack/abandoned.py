@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import KernelError, ReadError
+from agent.errors import KernelError
 from agent.proxy.sync.events import AbandonedAddresses
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def find_abandoned(
             if gone := installed.udp_destinations - wanted:
                 endpoint_ips |= installed.endpoint_ips(gone)
                 addresses |= gone
-        except (KernelError, OSError, ReadError) as error:
+        except (KernelError, OSError) as error:
             logs.get().warning(
                 "cannot read the previous rules, keeping the UDP flows of deleted Services",
                 family=family.value,

@@ -16,7 +16,6 @@ from agent import logs
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, ReadError
 from agent.linux import nfacct, nftables_netlink
-from agent.linux.subprocess_runner import is_transient
 from agent.migration import ipvs
 from agent.proxy.iptables.kernel import backend_choice, client_sets, leftovers
 from agent.proxy.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
@@ -105,8 +104,8 @@ class IptablesMode:
 
         Raises:
             HostError: A binary or privilege is missing, or neither IP family works.
-            KernelError: The other backend already contains Service rules.
-            ReadError: A transient error prevented the detection.
+            KernelError: The other backend already contains Service rules, or a transient error
+                prevented the detection.
         """
         log = logs.get()
         choice = backend_choice.choose(self._config.iptables.backend, self._runner)
@@ -163,7 +162,7 @@ class IptablesMode:
         try:
             nfacct.ensure(counter)
         except KernelError as error:
-            return is_transient(error)  # if so, the counter most likely still exists
+            return error.is_transient  # if so, the counter most likely still exists
         return True
 
     def syncer(
@@ -311,7 +310,7 @@ def _create_counters() -> list[str]:
         try:
             nfacct.ensure(name)
         except KernelError as error:
-            if is_transient(error):
+            if error.is_transient:
                 raise
             text = "nfacct counter unavailable, omitting its metric"
             logs.get().warning(text, counter=name, reason=str(error))

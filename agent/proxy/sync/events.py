@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from agent.addresses import Family, SocketAddress
-    from agent.errors import LeftoverError, ReadError, RestoreError
+    from agent.errors import KernelError, LeftoverError
     from agent.proxy.cluster.objects import Key, Kind
     from agent.proxy.state.destinations import DestinationChange, Destinations
     from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
@@ -105,7 +105,7 @@ class SyncFailed(NamedTuple):
     """A sync failed. The next attempt is in ``retry_seconds``."""
 
     family: Family
-    error: RestoreError | ReadError
+    error: KernelError
     seconds: float
     retry_seconds: float
     full: bool
@@ -123,7 +123,7 @@ class AuditFailed(NamedTuple):
     """The kernel's rules could not be read."""
 
     family: Family
-    error: ReadError
+    error: KernelError
 
 
 class ConflictChanged(NamedTuple):

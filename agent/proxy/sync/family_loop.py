@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.addresses import is_loopback
-from agent.errors import LeftoverError, ReadError, RestoreError
+from agent.errors import KernelError, LeftoverError
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.health_check_ports import HealthCheckPortState
 from agent.proxy.sync import events
@@ -139,7 +139,7 @@ class FamilyLoop:
             self._note_abandoned(pending)
         try:
             result = self.syncer.sync(self.store)
-        except (RestoreError, ReadError) as error:
+        except KernelError as error:
             retry = self.scheduler.failed(has_services=self.store.has_services(self.name))
             self.report(events.SyncFailed(self.name, error, self.clock() - started, retry, full))
             return
@@ -222,7 +222,7 @@ class FamilyLoop:
         try:
             if drift := self.syncer.poll():
                 self.repair(drift, self.clock() - started)
-        except ReadError as error:
+        except KernelError as error:
             self.report(events.AuditFailed(self.name, error))
         pause = _POLL_PAUSE_FACTOR * (self.clock() - started)
         self._poll_at = self.clock() + max(pause, _MIN_POLL_INTERVAL_SECONDS)
@@ -237,7 +237,7 @@ class FamilyLoop:
                     is_clean = False
                     self.repair(drift, self.clock() - started)
                 yield
-        except ReadError as error:
+        except KernelError as error:
             self._audit_failed(error)
         else:
             self._has_failed_audit = False
@@ -245,7 +245,7 @@ class FamilyLoop:
                 self.report(events.Audited(self.name, [], self.clock() - started))
         self._audit = None
 
-    def _audit_failed(self, error: ReadError) -> None:
+    def _audit_failed(self, error: KernelError) -> None:
         """Report a failed audit. After two in a row, rewrite the rules instead of checking them.
 
         Either that restores whatever the audits missed, or it fails, and so do the health checks.

@@ -74,7 +74,7 @@ class RuleStatistics(msgspec.Struct, frozen=True, kw_only=True):
 class FamilySyncer(ABC):
     """Writes the rules of one IP family, and checks them for drift. Each mode has a subclass.
 
-    The checks raise ReadError if the kernel's rules can't be read. They compare those with the
+    The checks raise KernelError if the rules can't be read. They compare those with the
     desired rules, so they are only meaningful while ``needs_full`` is False and no repair is due.
 
     Attributes:
@@ -111,7 +111,7 @@ class FamilySyncer(ABC):
 
         Raises:
             RestoreError: A write failed, and no Service is to blame.
-            ReadError: The kernel's chains could not be listed.
+            KernelError: The kernel's chains could not be listed.
         """
         result = SyncResult(full=self._needs_full)
         self._needs_full = True  # until this sync has succeeded
@@ -134,7 +134,7 @@ class FamilySyncer(ABC):
 
     def _quarantine_culprits(self, store: Store, error: RestoreError) -> bool:
         """Quarantine the Services that made a write fail, and return whether there were any."""
-        suspects = sorted(error.suspects - self.quarantine.entries.keys())
+        suspects = sorted(self.writer.take_suspects() - self.quarantine.entries.keys())
         if not suspects:
             return False
 
@@ -162,7 +162,9 @@ class FamilySyncer(ABC):
             self._dry_run(())
         except RestoreError as failure:
             message = f"testing the rules of a sample Service: {failure}"
-            raise RestoreError(message, failure.kind) from failure
+            raise RestoreError(
+                message, failure.kind, is_transient=failure.is_transient
+            ) from failure
 
     def due_at(self) -> float:
         """Return the monotonic time at which a sync should retry something, or infinity."""

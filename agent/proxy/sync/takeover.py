@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.errors import KernelError, LeftoverError, ParseError, ReadError, RestoreError
+from agent.errors import KernelError, LeftoverError, ParseError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -23,7 +23,7 @@ _AUDIT_WINDOW = 10
 #: A conflict starts when this many of the recent audits have found modified rules.
 _CONFLICT_THRESHOLD = 3
 
-_READ_ERRORS = (KernelError, OSError, ParseError, ReadError)
+_ERRORS = (KernelError, OSError, ParseError)
 
 
 class Leftover(NamedTuple):
@@ -76,7 +76,7 @@ class LeftoverList:
         for leftover in self._list():
             try:
                 leftover.remove()
-            except (*_READ_ERRORS, LeftoverError, RestoreError) as error:
+            except _ERRORS as error:
                 errors.append(str(error))
         if errors:
             raise LeftoverError("; ".join(errors))
@@ -102,7 +102,9 @@ class LeftoverList:
     def _list(self) -> list[Leftover]:
         try:
             return list(self._read())
-        except _READ_ERRORS as error:
+        except LeftoverError:
+            raise
+        except _ERRORS as error:
             raise LeftoverError(f"cannot check for kube-proxy leftovers: {error}") from error
 
 

@@ -54,6 +54,7 @@ class TransactionWriter:
 
     def __init__(self, batch_characters: Callable[[], float] = lambda: math.inf) -> None:
         self.error: RestoreError | None = None
+        self._suspects: set[Key] = set()
         self._preferred_characters = batch_characters
         self._batch_characters = math.inf  # the limit that failures have imposed
         self._step_characters = math.inf  # longer steps are replaced with their parts
@@ -63,21 +64,26 @@ class TransactionWriter:
 
         Raises:
             RestoreError: A transaction failed. The earlier ones are not rolled back, and
-                ``suspects`` names the Services that may be to blame.
+                ``take_suspects`` names the Services that may be to blame.
         """
         for batch in self.batches(self._split(steps)):
             try:
                 commit([step.update for step in batch])
             except RestoreError as error:
-                error.suspects = _suspects(batch, error.kind)
+                self._suspects = _suspects(batch, error.kind)
                 can_shrink = len(batch) > 1 or batch[0].parts is not None
                 smaller_may_work = can_shrink and error.kind in SAFE_CHARS
-                if error.suspects or not smaller_may_work:
+                if self._suspects or not smaller_may_work:
                     raise
                 self._shrink(batch, error)
                 if error.kind is RestoreErrorKind.TOO_SLOW:
                     raise  # the process may have committed just before it was killed
                 self.write(batch, commit)
+
+    def take_suspects(self) -> set[Key]:
+        """Return the Services that may be to blame for the latest failure, and forget them."""
+        suspects, self._suspects = self._suspects, set()
+        return suspects
 
     def batches(self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
         """Group steps, in order, up to the current limit. A longer step gets its own batch."""

@@ -6,7 +6,7 @@ import itertools
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import KernelError, ReadError
+from agent.errors import KernelError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,7 +25,7 @@ def find_service_rules(modes: Iterable[ProxyMode], families: Iterable[Family]) -
         try:
             if mode.has_services(family):
                 return True
-        except (KernelError, OSError, ReadError) as error:
+        except (KernelError, OSError) as error:
             logs.get().warning("cannot check for Service rules, retrying", error=str(error))
             has_failed = True
     return None if has_failed else False

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import EXAMPLE_EXTERNAL_IPS
-from agent.errors import KernelError, ReadError
+from agent.errors import KernelError
 from agent.linux.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.linux.routes import egress_interfaces
 from agent.proxy.sync.events import CiliumFound, KernelChecked
@@ -90,7 +90,7 @@ class KernelCheck:
             return
         try:
             self._check_all()
-        except (KernelError, OSError, ReadError) as error:  # usually a lack of file descriptors
+        except (KernelError, OSError) as error:  # usually a lack of file descriptors
             logs.get().warning("cannot check kernel settings, retrying", error=str(error))
             failure = {f"kernel settings cannot be checked: {error}": _CHECK_REMEDY}
             for family, problems in self._reported.items():
@@ -123,7 +123,7 @@ class KernelCheck:
         self._previous_problems = problems
 
     def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
-        """Check once, sampling up to ``size`` IPs. Raises KernelError, OSError or ReadError."""
+        """Check once, sampling up to ``size`` IPs. Raises KernelError or OSError."""
         endpoints = egress_interfaces(self._sample_endpoints(family, size))
         yield from check_kernel_settings(family, endpoints, EXAMPLE_EXTERNAL_IPS[family])
         yield from check_cluster_ips(family, self._sample_cluster_ips(family, size))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import resource
+from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -12,10 +13,14 @@ import pytest
 import structlog
 
 from agent.addresses import Family
-from agent.errors import KernelError, LeftoverError, ReadError, as_read_error
+from agent.errors import KernelError, LeftoverError
 from agent.linux.interface_addresses import has_interface
+from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import tcp_timeouts
 from agent.linux.worker import run_in_background
+from agent.nftables.kernel.program import list_table
+from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
+from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.kernel.legacy_chains import legacy_tables
 from agent.proxy.state.store import Store
 from agent.proxy.sync.events import KernelChecked
@@ -41,14 +46,38 @@ def no_file_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+def iptables(backend: Backend) -> Iptables:
+    return Iptables(Tool(backend, Path("/bin/true"), ""), Family.V4, runner=SubprocessRunner())
+
+
 @pytest.mark.parametrize(
     "look",
-    [lambda: has_interface("kube-ipvs0"), lambda: legacy_tables(Family.V4), tcp_timeouts],
-    ids=["interfaces", "legacy tables", "conntrack timeouts"],
+    [
+        lambda: has_interface("kube-ipvs0"),
+        lambda: legacy_tables(Family.V4),
+        tcp_timeouts,
+        lambda: iptables(Backend.NFT).read_chains("nat", ["OUTPUT"]),
+        lambda: iptables(Backend.NFT).use_counts("nat"),
+        lambda: iptables(Backend.LEGACY).read_chains("nat", ["OUTPUT"]),
+        lambda: iptables(Backend.LEGACY).use_counts("nat"),
+        lambda: list_table(Family.V4, SubprocessRunner()),
+    ],
+    ids=[
+        "interfaces",
+        "legacy tables",
+        "conntrack timeouts",
+        "nft chains",
+        "nft use counts",
+        "legacy chains",
+        "legacy use counts",
+        "nftables table",
+    ],
 )
-def test_a_periodic_read_raises_a_kernel_error(look: Callable[[], object]) -> None:
-    with pytest.raises(KernelError, match="Too many open files"), no_file_descriptors():
+def test_a_periodic_read_raises_a_transient_error(look: Callable[[], object]) -> None:
+    with pytest.raises(KernelError, match="Too many open files") as caught, no_file_descriptors():
         look()
+
+    assert caught.value.is_transient
 
 
 def test_the_settings_check_warns_and_waits_for_its_next_turn() -> None:
@@ -76,11 +105,6 @@ def test_a_failed_settings_check_is_a_kernel_problem() -> None:
 
 def fail() -> list[Leftover]:
     raise OSError(errno.ENFILE, "Too many open files in system")
-
-
-def test_an_os_error_fails_a_read_of_the_rules() -> None:
-    with pytest.raises(ReadError, match="Too many open files"), as_read_error():
-        fail()
 
 
 def test_an_os_error_fails_the_search_for_leftovers() -> None:

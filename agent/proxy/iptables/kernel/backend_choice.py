@@ -38,12 +38,12 @@ from agent.errors import (
     PrivilegeError,
     ReadError,
     ToolMissingError,
+    ToolTimeoutError,
     UnsupportedFamilyError,
-    as_read_error,
 )
 from agent.linux import nftables_netlink
-from agent.linux.subprocess_runner import Runner, ToolResult, find, is_timeout, is_transient
-from agent.linux.tool_failures import find_cause
+from agent.linux.subprocess_runner import Runner, ToolResult, find
+from agent.linux.tool_failures import find_cause, is_transient_failure
 from agent.proxy.iptables.kernel.legacy_chains import legacy_chains, legacy_tables
 from agent.proxy.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
 from agent.proxy.iptables.rules import chain_names
@@ -124,8 +124,7 @@ class Tool:
         nft is queried over netlink. Legacy is read with python-iptables, or dumped if that fails.
 
         Raises:
-            KernelError: A netlink request failed, or a privilege is missing.
-            ReadError: The dump failed too.
+            KernelError: A netlink request or the dump failed, or a privilege is missing.
         """
         existing = [table for table in tables if self.has_table(family, table)]
         if not existing:
@@ -158,7 +157,7 @@ class Tool:
         Raises:
             PrivilegeError: This process isn't allowed to read the rules.
             UnsupportedFamilyError: The kernel doesn't support this IP family or nf_tables.
-            ReadError: The dump failed for any other reason.
+            KernelError: The dump failed for any other reason.
         """
         argv = list(self.command(family, "-save"))
         if counters:
@@ -166,13 +165,12 @@ class Tool:
         if table:
             argv += ["-t", table]
 
-        with as_read_error():
-            result = runner.run(argv, timeout=timeout)
-            if self.backend is Backend.NFT and is_incompatible(result):
-                restore = self.command(family, "-restore")
-                return save_by_chain(
-                    restore, family, runner, table=table, counters=counters, timeout=timeout
-                )
+        result = runner.run(argv, timeout=timeout)
+        if self.backend is Backend.NFT and is_incompatible(result):
+            restore = self.command(family, "-restore")
+            return save_by_chain(
+                restore, family, runner, table=table, counters=counters, timeout=timeout
+            )
         if result.status == 0:
             return result.out
 
@@ -183,7 +181,7 @@ class Tool:
             raise UnsupportedFamilyError(f"{text}; {nftables_netlink.NO_NFTABLES_MESSAGE}")
         if any(phrase in result.err for phrase in _UNSUPPORTED_ERRORS):
             raise UnsupportedFamilyError(text)
-        raise ReadError(text)
+        raise ReadError(text, is_transient=is_transient_failure(result.status, result.err))
 
 
 def declared_chains(dump: str) -> set[str]:
@@ -306,10 +304,10 @@ def readable_chains(
         return set()
     try:
         return tool.chains(family, tables, runner)
-    except (KernelError, ReadError) as error:
+    except KernelError as error:
         # On a busy node, dumps can time out for good, which must not keep the agent from starting.
-        if is_transient(error) and not is_timeout(error):
-            raise KernelError(str(error)) from error
+        if error.is_transient and not isinstance(error, ToolTimeoutError):
+            raise
         return set()
 
 
@@ -336,11 +334,11 @@ def save_backend_in_use(wanted: str, families: Sequence[Family], runner: Runner)
         raise HostError(f"iptables-{wanted} is not installed; choose another backend")
 
     texts: dict[tuple[Backend, Family], str] = {}
-    errors: list[ReadError | PrivilegeError] = []
+    errors: list[KernelError] = []
     for backend, family in itertools.product(tools, families):
         try:
             texts[backend, family] = tools[backend].save(family, runner)
-        except (ReadError, PrivilegeError) as error:
+        except KernelError as error:
             errors.append(error)
 
     # Only legacy needs CAP_NET_RAW. Being denied matters unless the Service rules turned up in nft.
@@ -351,7 +349,8 @@ def save_backend_in_use(wanted: str, families: Sequence[Family], runner: Runner)
     backend = _backend_in_use(texts, runner) if wanted == "auto" else Backend(wanted)
     dumps = [text for (readable, _), text in texts.items() if readable is backend]
     if not dumps:
-        raise ReadError(f"cannot read the kernel's rules: {errors[0]}") from errors[0]
+        message = f"cannot read the kernel's rules: {errors[0]}"
+        raise ReadError(message, is_transient=errors[0].is_transient) from errors[0]
     return dumps
 
 

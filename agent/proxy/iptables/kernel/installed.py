@@ -11,7 +11,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from agent.addresses import canonical_addresses
-from agent.errors import PrivilegeError, ReadError
+from agent.errors import KernelError, PrivilegeError
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.mode import InstalledServices
@@ -39,7 +39,7 @@ _CHAIN_RULES = re.compile(r"\n-A (KUBE-\S+) .*(?:\n-A \1 .*)*")
 
 
 def read_services(tools: Iterable[Tool], family: Family, runner: Runner) -> InstalledServices:
-    """Read the Services in each tool's backend. Raises KernelError or ReadError on failure."""
+    """Read the Services in each tool's backend. Raises KernelError on failure."""
     tables = [
         _Table(tool, family, runner, name)
         for tool in tools
@@ -96,6 +96,6 @@ def _save(tool: Tool, family: Family, runner: Runner, table: str) -> dict[str, s
         dump = tool.save(family, runner, table=table)
     except PrivilegeError:
         return {}  # without CAP_NET_RAW, the agent leaves legacy alone
-    except ReadError:
+    except KernelError:
         return None
     return {match[1]: match[0] for match in _CHAIN_RULES.finditer(dump)}

@@ -9,7 +9,6 @@ host. nft needs no lock, because the kernel detects conflicting writes and iptab
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import math
 import re
@@ -20,16 +19,17 @@ from typing import TYPE_CHECKING
 from agent.addresses import Family
 from agent.errors import (
     HostError,
+    KernelError,
     ParseError,
+    PrivilegeError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
-    as_read_error,
-    as_restore_error,
 )
 from agent.linux import nftables_netlink
 from agent.linux.nftables_netlink import HOOKS
-from agent.linux.subprocess_runner import is_transient, stderr_excerpt
+from agent.linux.subprocess_runner import run_transaction, stderr_excerpt
+from agent.linux.tool_failures import is_transient_failure
 from agent.proxy.iptables.kernel import restore_errors
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool, declared_chains
 from agent.proxy.iptables.kernel.legacy_size import read_size
@@ -105,7 +105,7 @@ class Iptables:
     """Reads and writes the rules of one backend and IP family.
 
     Implements the ``Kernel`` protocol from ``agent.proxy.iptables.sync.kernel_interface``. Methods
-    that query the kernel raise ReadError on failure.
+    that query the kernel raise KernelError on failure.
     """
 
     def __init__(
@@ -157,27 +157,31 @@ class Iptables:
             self._restore(text)
         except _CollisionError:
             # A table that has changed only proves a collision if we held the lock all the while.
-            with as_restore_error(), xtables_lock(self._lock_wait):
+            with xtables_lock(self._lock_wait):
                 self._restore(text, WITHOUT_LOCK)
 
     def _restore(self, text: str, prefix: Sequence[str] = ()) -> None:
         table = text[1 : text.index("\n")]
         before = read_size(self.family, table) if self.is_legacy else None
         generation = self.generation()
-        with as_restore_error():
-            result = self._run_restore(text, self._timeout, prefix)
+        argv = [*prefix, *self._restore_command()]
+        result = run_transaction(self._runner, argv, text, self._timeout)
         if result.status != 0:
             rule = restore_errors.rejected_line(result.err, text)
             line = truncate(rule, _MAX_QUOTED_CHARS)
             action = f"writing '{line}' to table {table}" if line else f"writing table {table}"
             kind = restore_errors.classify(result.status, result.err)
-            error = RestoreError(self._failure_message(action, result), kind)
+            message = self._failure_message(action, result)
+            is_transient = is_transient_failure(result.status, result.err)
+            error = RestoreError(message, kind, is_transient=is_transient)
 
             # Legacy reports a collision with another writer just like a rejected rule.
             is_unexplained = kind is RestoreErrorKind.INPUT and not rule
             if is_unexplained and before and read_size(self.family, table) != before:
-                error = _CollisionError(f"{error}; {_COLLISION_ADVICE}", RestoreErrorKind.BUSY)
+                message += f"; {_COLLISION_ADVICE}"
+                error = _CollisionError(message, RestoreErrorKind.BUSY, is_transient=True)
             error.table, error.rule = table, rule
+            error.is_too_deep = restore_errors.TOO_DEEP in result.err
             raise error
 
         self._own_writes[table] += 1
@@ -197,7 +201,6 @@ class Iptables:
 
     # Noticing changes --------------------------------------------------------------------
 
-    @as_read_error()
     def version(self, table: str, chains: Collection[str]) -> object:
         """Return a value that changes if another program adds or removes rules in ``chains``.
 
@@ -235,7 +238,7 @@ class Iptables:
         """Map each of the named chains that exists to its rules, without ``-A CHAIN``."""
         try:
             return _parse_chains(self.save_chains(table, names), table, names)
-        except ReadError:
+        except KernelError:
             # Another program's rule may be in the way, such as one whose extension we don't have.
             # Approximate the built-in chains if need be, and list ours without the rest.
             ours = [name for name in names if name not in HOOKS]
@@ -243,7 +246,6 @@ class Iptables:
             built_in = {name: self.chain(table, name) for name in names if name in HOOKS}
             return chains | {name: rules for name, rules in built_in.items() if rules is not None}
 
-    @as_read_error()
     def save_chains(self, table: str, chains: Collection[str]) -> str:
         """Return at least ``chains``, in ``iptables-save`` format.
 
@@ -256,7 +258,15 @@ class Iptables:
     def _dump(self, table: str) -> str:
         return self.tool.save(self.family, self._runner, table=table, timeout=self._dump_timeout)
 
-    @as_read_error()
+    def _try_dump(self, table: str) -> str | None:
+        """Dump a table, or return None if listing its chains may still work."""
+        try:
+            return self._dump(table)
+        except PrivilegeError:
+            raise
+        except KernelError:
+            return None
+
     def _list(self, table: str, chains: Collection[str]) -> str:
         """List only those of ``chains`` that exist, in ``iptables-save`` format."""
         if not self.is_legacy:
@@ -266,57 +276,47 @@ class Iptables:
                 restore, self.family, self._runner, table=table, names=chains, timeout=timeout
             )
 
-        result = self._run_restore(listing_input(table, chains), self._dump_timeout)
+        result = self._run_listing(table, chains)
         if result.status != 0:  # the listing stops at a missing chain
-            existing = self.chains(table).intersection(chains)
-            result = self._run_restore(listing_input(table, existing), self._dump_timeout)
+            result = self._run_listing(table, self.chains(table).intersection(chains))
         if result.status != 0:
-            raise ReadError(self._failure_message(f"listing chains of table {table}", result))
+            raise self._read_error(f"listing chains of table {table}", result)
         return listing_as_dump(table, result.out)
 
-    @as_read_error()
     def save_all(self) -> str:
         """Return the ``iptables-save`` output for all existing tables."""
         return self.tool.save(self.family, self._runner, timeout=self._timeout)
 
-    @as_read_error()
     def chains(self, table: str) -> set[str]:
         """Return the names of a table's chains. On legacy, this creates a missing table."""
-        if self.is_legacy:
-            # A dump is quicker than starting python-iptables, but fails on an unknown extension.
-            with contextlib.suppress(ReadError):
-                return declared_chains(self._dump(table))
+        # A dump is quicker than starting python-iptables, but fails on an unknown extension.
+        if self.is_legacy and (dump := self._try_dump(table)) is not None:
+            return declared_chains(dump)
         return self.tool.chains(self.family, [table], self._runner)
 
-    @as_read_error()
     def use_counts(self, table: str) -> Mapping[str, int]:
         """Map each of our chains to its number of rules plus the number of jumps to it."""
         if not self.is_legacy:
             return nftables_netlink.use_counts(self.family, table)
-        try:
-            dump = self._dump(table)
-        except ReadError:  # as in ``read_chains``
+        dump = self._try_dump(table)
+        if dump is None:  # as in ``read_chains``
             dump = self._list(table, [name for name in self.chains(table) if "KUBE-" in name])
         return Counter(match[1] for match in _CHAIN_USE.finditer(dump))
 
-    @as_read_error()
     def is_dormant(self, table: str) -> bool:
         """Return whether the nftables ``dormant`` flag disables a table. Always False on legacy."""
         return self.tool.backend is Backend.NFT and nftables_netlink.is_dormant(self.family, table)
 
-    @as_read_error()
     def has_sets(self, table: str) -> bool:
         """Return whether another program has added nftables sets to a table."""
         if self.is_legacy:
             return False
         return bool(nftables_netlink.set_names(self.family, table, anonymous=True))
 
-    @as_read_error()
     def wake(self, table: str) -> None:
-        """Clear a table's ``dormant`` flag so that its rules apply again, or raise ReadError."""
+        """Clear a table's ``dormant`` flag so that its rules apply again."""
         nftables_netlink.activate_table(self.family, table)
 
-    @as_read_error()
     def chain(self, table: str, chain: str) -> list[str] | None:
         """Return the chain's rules without ``-A CHAIN``, or None if it doesn't exist.
 
@@ -326,14 +326,13 @@ class Iptables:
         """
         try:
             return self.list_chain(table, chain)
-        except ReadError as error:
-            if chain not in HOOKS or (self.tool.backend is Backend.LEGACY and is_transient(error)):
+        except KernelError as error:
+            if chain not in HOOKS or (self.tool.backend is Backend.LEGACY and error.is_transient):
                 raise
         return self._approximate(table, chain)
 
-    @as_read_error()
     def list_chain(self, table: str, chain: str) -> list[str] | None:
-        """Like ``chain``, but raise ReadError if iptables fails for a reason other than a rule."""
+        """Like ``chain``, but raise an error if iptables fails for a reason other than a rule."""
         argv = [*self.tool.command(self.family), *self._wait_args, "-t", table, "-S", chain]
         result = self._runner.run(argv, timeout=self._dump_timeout)
         if result.status == 0:
@@ -355,7 +354,7 @@ class Iptables:
         may_be_missing = self.tool.backend is Backend.NFT and _ERRNO_ZERO_MESSAGE in result.err
         if is_incompatible(result) or may_be_missing or _NO_LIBRARY in result.err:
             return self._approximate(table, chain)
-        raise ReadError(self._failure_message(f"listing chain {chain} of table {table}", result))
+        raise self._read_error(f"listing chain {chain} of table {table}", result)
 
     def _approximate(self, table: str, chain: str) -> list[str] | None:
         """Return a placeholder and those of our jumps that a chain has, without listing it."""
@@ -372,15 +371,22 @@ class Iptables:
                     self.restore(text)
                 except RestoreError as error:
                     if error.kind is not RestoreErrorKind.INPUT:
-                        raise ReadError(str(error)) from error
+                        raise
                 else:
                     rules.append(jump.rule)
         return rules
 
-    def _run_restore(self, text: str, timeout: float, prefix: Sequence[str] = ()) -> ToolResult:
+    def _restore_command(self) -> list[str]:
         restore = self.tool.command(self.family, "-restore")
-        argv = [*prefix, *restore, "--noflush", "--counters", *self._wait_args]
-        return self._runner.run(argv, stdin=text, timeout=timeout)
+        return [*restore, "--noflush", "--counters", *self._wait_args]
+
+    def _run_listing(self, table: str, chains: Collection[str]) -> ToolResult:
+        text = listing_input(table, chains)
+        return self._runner.run(self._restore_command(), stdin=text, timeout=self._dump_timeout)
+
+    def _read_error(self, action: str, result: ToolResult) -> ReadError:
+        is_transient = is_transient_failure(result.status, result.err)
+        return ReadError(self._failure_message(action, result), is_transient=is_transient)
 
     def _failure_message(self, action: str, result: ToolResult) -> str:
         name = f"{self.tool.command(self.family)[1]} ({self.tool.backend.value})"
@@ -414,7 +420,7 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
 
     Raises:
         HostError: Neither family works, for example because a privilege is missing.
-        ReadError: A transient error prevented the check.
+        KernelError: A transient error prevented the check.
     """
     missing: dict[Family, str] = {}
     errors: dict[tuple[Family, str], RestoreError | None] = {}
@@ -423,8 +429,8 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
         iptables = Iptables(tool, family, runner=runner)
         try:
             iptables.list_chain("nat", "POSTROUTING")
-        except ReadError as error:
-            if is_transient(error):
+        except KernelError as error:
+            if error.is_transient:
                 raise
             missing[family] = str(error)
             continue
@@ -459,7 +465,7 @@ def _rule_error(iptables: Iptables, rule: str) -> RestoreError | None:
     try:
         iptables.check_rules("filter", [rule])
     except RestoreError as error:
-        if is_transient(error):
-            raise ReadError(str(error)) from error
+        if error.is_transient:
+            raise
         return error
     return None

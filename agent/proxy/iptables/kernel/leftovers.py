@@ -7,7 +7,12 @@ from itertools import starmap
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import NetlinkError, ParseError, ReadError, RestoreError, UnsupportedFamilyError
+from agent.errors import (
+    KernelError,
+    ParseError,
+    PrivilegeError,
+    UnsupportedFamilyError,
+)
 from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
@@ -57,9 +62,8 @@ def remove_replaced_rules(iptables: Iptables) -> None:
     another program jumps to them. A warning is logged for each chain that is kept.
 
     Raises:
-        ReadError: The rules can't be read.
+        KernelError: The rules can't be read, or a transaction failed.
         ParseError: The rules can't be parsed.
-        RestoreError: A transaction failed.
     """
     _remove_services(iptables)
     text = iptables.save_all()
@@ -153,7 +157,9 @@ def clean_tables(tool: Tool, family: Family, runner: Runner, *, dry_run: bool) -
         saved = parse_save(tool.save(family, runner))
     except UnsupportedFamilyError:
         return CleanupResult(where)
-    except (ReadError, ParseError) as error:
+    except PrivilegeError:
+        raise
+    except (KernelError, ParseError) as error:
         problems.append(str(error))
 
     kept = exclude_referenced_chains(saved)
@@ -173,7 +179,9 @@ def clean_tables(tool: Tool, family: Family, runner: Runner, *, dry_run: bool) -
             if not dry_run:
                 iptables.restore(update.text())
             verbs.update(line[:2] for line in update.lines)
-    except (NetlinkError, ReadError, RestoreError) as error:
+    except PrivilegeError:
+        raise
+    except KernelError as error:
         problems.append(str(error))
 
     summary = f"{pluralize(verbs['-X'], 'chain')} and {pluralize(verbs['-D'], 'jump')}"

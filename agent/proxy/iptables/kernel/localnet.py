@@ -21,7 +21,7 @@ def write_guard(kernel: Iptables) -> None:
     The kubelet writes KUBE-FIREWALL and its jumps too, so only what is missing is added.
 
     Raises:
-        ReadError: The filter table can't be read.
+        KernelError: The filter table can't be read.
         RestoreError: The rules can't be written.
     """
     lines = []
@@ -40,7 +40,7 @@ def write_guard(kernel: Iptables) -> None:
 
 
 def has_guard(kernel: Iptables) -> bool:
-    """Return whether INPUT leads to the rule that the kubelet also writes, or raise ReadError."""
+    """Return whether INPUT leads to the rule that the kubelet also writes, or raise KernelError."""
     rules = {"INPUT": f"-j {KUBELET_FIREWALL}", KUBELET_FIREWALL: localnet_guard()}
     return all(_contains(kernel.chain("filter", name), rule) for name, rule in rules.items())
 

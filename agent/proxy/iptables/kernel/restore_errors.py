@@ -18,12 +18,19 @@ from __future__ import annotations
 import re
 
 from agent.errors import PRIVILEGE_REMEDY, RestoreErrorKind
-from agent.linux.subprocess_runner import LOCKED, TRANSIENT_ERRORS
-from agent.linux.tool_failures import MISSING_MODULE, OWNED_TABLE, find_cause
+from agent.linux.tool_failures import (
+    LOCKED,
+    MISSING_MODULE,
+    OWNED_TABLE,
+    TRANSIENT_ERRORS,
+    find_cause,
+)
 from agent.proxy.iptables.kernel.backend_choice import PRIVILEGE_ERRORS
 
 _NFT_ERROR = re.compile(r"line (?P<line>\d+): (?P<what>\w+) failed \((?P<why>[^)]*)\)")
 _LINE = re.compile(r"(?:Error occurred at line: |\bline |COMMIT expected at line )(?P<line>\d+)")
+#: The message for EMLINK, with which nf_tables rejects jumps that are nested too deeply.
+TOO_DEEP = "Too many links"
 _BUSY = "Device or resource busy"
 #: EPERM for a specific input line means that another process owns the nftables table. A missing
 #: privilege would have made iptables fail before it sent any line to the kernel.

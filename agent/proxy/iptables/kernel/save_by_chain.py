@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from agent.errors import ReadError
 from agent.linux.nftables_netlink import HOOKS, IPTABLES_TABLES, chain_names, existing_chains, jumps
 from agent.linux.subprocess_runner import stderr_excerpt
+from agent.linux.tool_failures import is_transient_failure
 from agent.proxy.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.proxy.iptables.syntax.rule import comment
 from agent.proxy.iptables.syntax.tokenizer import quote
@@ -124,7 +125,10 @@ def save_chains(
         is_unlistable = is_incompatible(result) or _NO_CHAIN.search(result.err)
         if (result.status or not is_complete) and not is_unlistable:
             reason = stderr_excerpt(result.err) or f"incomplete output, exit status {result.status}"
-            raise ReadError(f"cannot list the chains of table {table}: {reason}")
+            raise ReadError(
+                f"cannot list the chains of table {table}: {reason}",
+                is_transient=is_transient_failure(result.status, result.err),
+            )
         if not is_complete:
             unlistable.append(remaining.pop(0))
             if not existing_chains(family, table, unlistable[-1:]):

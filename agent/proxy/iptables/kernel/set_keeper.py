@@ -12,10 +12,9 @@ import time
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import KernelError, NetlinkError, RestoreError, as_restore_error, error_from_errno
+from agent.errors import KernelError, NetlinkError, RestoreError, error_from_errno
 from agent.linux import ip_sets
 from agent.linux.packet_count import received_packets
-from agent.linux.subprocess_runner import is_transient
 from agent.linux.worker import Worker
 from agent.proxy.iptables.kernel import client_sets
 from agent.proxy.iptables.rules.chain_names import client_set
@@ -73,11 +72,11 @@ class SetKeeper(Worker):
 
     def refresh(self) -> None:
         """Find out which sets exist. After a restart, those that rules use keep their clients."""
-        with self._lock, as_restore_error():
+        with self._lock:
             try:
                 self._usages = client_sets.usages(self._family)
             except KernelError as error:
-                if is_transient(error):  # otherwise, this node has no use of IP sets
+                if error.is_transient:  # otherwise, this node has no use of IP sets
                     raise
             if not self._is_started:
                 self._ready = {name for name, use in self._usages.items() if use.references}
@@ -85,7 +84,7 @@ class SetKeeper(Worker):
 
     def provide(self, services: Mapping[Key, PortSets]) -> set[Key]:
         """Create the sets that these Services need, and return those that can't have them all."""
-        with self._lock, as_restore_error():
+        with self._lock:
             for key, ports in services.items():
                 self._replace(key, ports)
             self._ready &= self._wanted.keys()  # if an endpoint returns, its clients have moved on
@@ -100,8 +99,7 @@ class SetKeeper(Worker):
 
     def has_lost_set(self) -> bool:
         """Return whether another program has destroyed a set since ``provide``."""
-        with as_restore_error():
-            return bool(self._ready) and not self._ready <= client_sets.usages(self._family).keys()
+        return bool(self._ready) and not self._ready <= client_sets.usages(self._family).keys()
 
     def crowded(self) -> set[str]:
         """Return the sets that are as large as they get, and have begun to refuse clients."""
@@ -152,8 +150,8 @@ class SetKeeper(Worker):
         if self._is_supported is None:
             try:
                 self._write_sample_rule()
-            except (KernelError, RestoreError) as error:
-                if is_transient(error):
+            except KernelError as error:
+                if error.is_transient:
                     raise
                 text = "session affinity without IP sets"
                 logs.get().info(text, family=self._family.value, reason=str(error))

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.errors import RestoreError, RestoreErrorKind
+from agent.errors import TRANSIENT_ERRNOS, RestoreError, RestoreErrorKind, as_kernel_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +24,15 @@ def xtables_lock(wait_seconds: float) -> Iterator[None]:
     """Hold the lock, or raise RestoreError if another program has it for ``wait_seconds``."""
     path = Path(os.environ.get("XTABLES_LOCKFILE", "/run/xtables.lock"))
     deadline = time.monotonic() + wait_seconds
-    with path.open("rb") as file:
+    try:
+        file = path.open("rb")
+    except OSError as error:
+        is_transient = error.errno in TRANSIENT_ERRNOS
+        raise RestoreError(
+            str(error), RestoreErrorKind.BROKEN, is_transient=is_transient
+        ) from error
+
+    with file, as_kernel_error(f"locking {path}"):
         while True:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -32,6 +40,8 @@ def xtables_lock(wait_seconds: float) -> Iterator[None]:
             except BlockingIOError as error:
                 if time.monotonic() > deadline:
                     message = f"another program has held {path} for {wait_seconds} s"
-                    raise RestoreError(message, RestoreErrorKind.LOCKED) from error
+                    raise RestoreError(
+                        message, RestoreErrorKind.LOCKED, is_transient=True
+                    ) from error
                 time.sleep(_POLL_SECONDS)
         yield

@@ -19,7 +19,7 @@ import secrets
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.errors import ReadError
+from agent.errors import KernelError, ReadError
 from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, base_jumps
 from agent.proxy.iptables.rules.chain_names import CANARY, is_deletable, is_tree_chain
 from agent.proxy.iptables.rules.ruleset import iter_chains
@@ -62,7 +62,7 @@ class NatState(NamedTuple):
 
 
 class Audit:
-    """Checks one IP family's rules for drift. Failed reads raise ReadError.
+    """Checks one IP family's rules for drift. Failed reads raise KernelError.
 
     Attributes:
         stamps: The write stamps that the nat table should have, or none if that is unknown.
@@ -118,7 +118,7 @@ class Audit:
             # The filter table has no stamp to reveal a restored copy, so check all its branches.
             chains = itertools.chain(self._branches("filter"), unique(depleted + sample))
             yield from self._check(chains, finds_strays=is_last)
-        except ReadError:
+        except KernelError:
             self._round_generation = None
             raise
         self._counted = revision
@@ -175,7 +175,7 @@ class Audit:
         try:
             actual = self._kernel.read_chains("nat", [CANARY, *self._jump_sources("nat")])
             is_bypassed = self._missing_jumps("nat", actual) or self._kernel.is_dormant("nat")
-        except ReadError:
+        except KernelError:
             return NatState([], is_active=False)
         stamps = list(actual.get(CANARY, ()))
         return NatState(stamps if all(map(_STAMP.fullmatch, stamps)) else [], not is_bypassed)
@@ -304,11 +304,11 @@ def _take(others: Iterator[_SizedChain], rules: float) -> ChainOwners:
 def _check_each_table(tables: Iterable[str], check: Callable[[str], list[Drift]]) -> list[Drift]:
     """Run a check on each table. One that can't be read hides no drift in the others."""
     drift: list[Drift] = []
-    errors: list[ReadError] = []
+    errors: list[KernelError] = []
     for table in tables:
         try:
             drift += check(table)
-        except ReadError as error:
+        except KernelError as error:
             errors.append(error)
     if errors and not drift:
         raise errors[0]

@@ -77,7 +77,7 @@ class TableUpdate(msgspec.Struct):
 
 
 class Kernel(Protocol):
-    """The iptables tables of one IP family. Failed reads raise ``ReadError``."""
+    """The iptables tables of one IP family. Failed reads raise ``KernelError``."""
 
     @property
     def is_legacy(self) -> bool:
@@ -131,7 +131,7 @@ class ClientSets(Protocol):
     """The IP sets in which one IP family's rules remember clients, for session affinity."""
 
     def refresh(self) -> None:
-        """Forget what is known about the kernel's sets. Raises RestoreError."""
+        """Forget what is known about the kernel's sets. Raises KernelError."""
 
     def provide(self, services: Mapping[Key, PortSets]) -> set[Key]:
         """Replace the sets that these Services need, and create the missing ones.
@@ -140,7 +140,7 @@ class ClientSets(Protocol):
             The Services that must be compiled again, because a set is not to be had.
 
         Raises:
-            RestoreError: A transient error occurred.
+            KernelError: A transient error occurred.
         """
 
     def has_lost_set(self) -> bool:

@@ -18,7 +18,7 @@ import functools
 import math
 from typing import TYPE_CHECKING
 
-from agent.errors import ReadError, RestoreError, RestoreErrorKind
+from agent.errors import KernelError, RestoreError, RestoreErrorKind
 from agent.proxy.iptables.rules.base_chains import BASE_CHAINS
 from agent.proxy.iptables.rules.chain_names import CANARY, is_deletable
 from agent.proxy.iptables.rules.dispatch import port_name
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 _MAX_STAMPS = 10
 #: How often a Service's dry run must fail before it counts, unless iptables names a rejected line.
 _DRY_RUN_ATTEMPTS = 4
-#: The message for EMLINK, with which nf_tables rejects jumps that are nested too deeply.
-_TOO_DEEP = "Too many links"
 
 
 class IptablesSyncer(FamilySyncer):
@@ -169,7 +167,7 @@ class IptablesSyncer(FamilySyncer):
         if is_active or is_retry:
             try:
                 self._trust_intact_chains(existing & doubtful.keys(), result)
-            except ReadError:  # write the rest, but not everything, or a retry might never finish
+            except KernelError:  # write the rest, but not everything, or a retry might never finish
                 for chain in finished:
                     self._doubtful.pop(chain, None)
 
@@ -179,7 +177,7 @@ class IptablesSyncer(FamilySyncer):
             self._has_working_matches = True
 
     def _trust_intact_chains(self, chains: Collection[ChainId], result: SyncResult) -> None:
-        """Stop doubting those of ``chains`` that are right, or raise ReadError partway."""
+        """Stop doubting those of ``chains`` that are right, or raise KernelError partway."""
         if not self._audit.stamps:  # nothing else would reveal a flush during the read
             self._commit(result, [TableUpdate("nat")])
         for chain in self._audit.intact_chains(chains):
@@ -219,7 +217,7 @@ class IptablesSyncer(FamilySyncer):
 
     def _start_over(self, error: RestoreError) -> bool:
         """Fall back to the flat layout if another program's jumps leave no room for the tree."""
-        if _TOO_DEEP not in str(error) or not self.rules.abandon_tree():
+        if not error.is_too_deep or not self.rules.abandon_tree():
             return False
         self._doubtful |= self.rules.take_changed()
         return True
@@ -273,8 +271,8 @@ class IptablesSyncer(FamilySyncer):
         except RestoreError as error:
             if error.kind is RestoreErrorKind.INPUT and (interference := self._interference()):
                 message = f"another program has {interference}"
-                raise RestoreError(message, RestoreErrorKind.BUSY) from error
-            error.service = self.rules.owner_of(update.table, error.rule)
+                raise RestoreError(message, RestoreErrorKind.BUSY, is_transient=True) from error
+            error.service = str(self.rules.owner_of(update.table, error.rule) or "")
             raise
 
     def _interference(self) -> str:
@@ -317,7 +315,7 @@ class IptablesSyncer(FamilySyncer):
             self._check_rules(table, rules, attempts - 1)
 
     def _already_written(self, services: Collection[Key]) -> Collection[Key]:
-        with contextlib.suppress(ReadError):
+        with contextlib.suppress(KernelError):
             return self._audit.intact_services(set(services))
         return ()
 

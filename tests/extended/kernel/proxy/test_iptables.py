@@ -326,7 +326,7 @@ def test_nft_table_is_read_without_iptables_save(namespace: Namespace) -> None:
 def test_timeout_of_a_batch_is_a_timeout_of_the_dump(namespace: Namespace) -> None:
     iptables = iptables_that_times_out(namespace, "iptables-restore")
 
-    with pytest.raises(ReadError, match="iptables-restore"):
+    with pytest.raises(ToolTimeoutError, match="iptables-restore"):
         namespace.call(iptables.read_chains, "nat", ["KUBE-A"])
 
 

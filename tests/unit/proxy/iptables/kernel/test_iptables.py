@@ -225,9 +225,9 @@ def test_long_error_output_is_shortened_in_the_middle() -> None:
 def test_hanging_or_missing_program_fails_restores_and_reads() -> None:
     for failure in (ToolTimeoutError("hung"), ToolMissingError("gone")):
         assert restore_error(NFT, RESTORE_INPUT, failure).kind is RestoreErrorKind.BROKEN
-        with pytest.raises(ReadError, match=str(failure)):
+        with pytest.raises(type(failure), match=str(failure)):
             Iptables(LEGACY, Family.V4, runner=FakeRunner(failure)).save_chains("nat", ["ONE"])
-        with pytest.raises(ReadError, match=str(failure)):
+        with pytest.raises(type(failure), match=str(failure)):
             Iptables(NFT, Family.V4, runner=FakeRunner(failure)).chain("nat", "ONE")
 
 
@@ -306,7 +306,7 @@ SHORTAGES = pytest.mark.parametrize(
         ToolResult(127, "", "libmnl.so.0: cannot open shared object file: Error 24\n"),
         ToolResult(1, "", "libc.so.6: failed to map segment from shared object\n"),
         ToolResult(-9, "", ""),
-        KernelError("iptables cannot be started: Too many open files in system"),
+        KernelError("iptables cannot be started: Too many open files in system", is_transient=True),
     ],
     ids=["open files", "open files in the linker", "memory", "OOM killer", "spawn"],
 )
@@ -319,10 +319,19 @@ SHORTAGES = pytest.mark.parametrize(
 def test_a_shortage_is_not_mistaken_for_a_missing_feature(
     before: tuple[ToolResult, ...], shortage: ToolResult | Exception
 ) -> None:
-    with pytest.raises(ReadError) as caught:
+    with pytest.raises(KernelError) as caught:
         probe(LEGACY, runner=FakeRunner(*before, shortage), counters=["c"])
 
-    assert subprocess_runner.is_transient(caught.value)
+    assert caught.value.is_transient
+
+
+def test_the_text_of_a_rejected_rule_cannot_make_an_error_transient() -> None:
+    text = '*nat\n-A ONE -m comment --comment "Out of memory" -j TWO\nCOMMIT\n'
+
+    error = restore_error(LEGACY, text, ToolResult(1, "", "iptables-restore: line 2 failed\n"))
+
+    assert "Out of memory" in str(error)
+    assert not error.is_transient
 
 
 @SHORTAGES
