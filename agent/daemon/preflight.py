@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,45 +15,68 @@ from agent.errors import (
     PRIVILEGE_REMEDY,
     HostError,
     KernelError,
-    LeftoverError,
     PrivilegeError,
 )
-from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import (
     ROUTE_LOCALNET,
-    TCP_BE_LIBERAL,
     node_ports_in_ephemeral_range,
-    read_int,
 )
-from agent.migration import ipvs_addresses
-from agent.migration.leftovers import list_unused
+from agent.migration import mode_differences
+from agent.modes import configured_mode
+from agent.proxy.config.settings import node_settings
 from agent.proxy.kernel_facts import FactsReader
 from agent.proxy.prepare_node import prepare_node
-from agent.proxy.state.model import Proxy
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Mapping
+    from collections.abc import Callable, Container, Mapping
 
     from agent.proxy.config.settings import Config
     from agent.proxy.mode import Capabilities, ProxyMode
+    from agent.proxy.state.node import KernelFacts, NodeSettings
 
 log = logs.get()
 
 #: The capabilities that the agent uses, and their bit numbers in linux/capability.h.
 _CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13}
-#: The side effects of migrating from kube-proxy's ipvs mode, as ``(effect, suggested fix)``. All
-#: are logged, because the agent can't tell which of them matter on this node.
-_IPVS_MIGRATION_EFFECTS = (
-    (
-        "Service traffic now traverses FORWARD, with a pod IP as its destination, instead of INPUT",
-        "move firewall rules for Services from INPUT to FORWARD, or use loadBalancerSourceRanges",
-    ),
-    (
-        "without kube-ipvs0, Service IPs don't respond to ping or ARP, and cannot be bound",
-        "monitor a Service port instead, and have a load balancer announce external IPs",
-    ),
-)
+
+
+@dataclass(frozen=True)
+class PreparedNode:
+    """A node that is ready for Service rules, and what the checks found out about it.
+
+    Attributes:
+        mode: The configured proxy mode, which has been probed.
+        families: The IP families to serve.
+    """
+
+    config: Config
+    settings: NodeSettings
+    mode: ProxyMode
+    capabilities: Capabilities
+    families: tuple[Family, ...]
+    facts_reader: FactsReader
+
+    def kernel_facts(self, family: Family) -> KernelFacts:
+        """Read the sysctls, node IPs and kernel features that the rules currently depend on."""
+        return self.mode.kernel_facts(family, self.facts_reader.read())
+
+
+def prepare(config: Config, is_stopping: Callable[[], bool]) -> PreparedNode:
+    """Find out what works on this node, and write its kernel settings.
+
+    Raises:
+        HostError: A required binary, privilege or IP family is unavailable.
+        KernelError: The node has conflicting rules.
+    """
+    settings = node_settings(config)
+    mode = configured_mode(config, SubprocessRunner())
+    capabilities = probe(mode, is_stopping)
+    families = select_families(config, capabilities.missing)
+    facts_reader = write_kernel_settings(config, mode, capabilities.missing)
+    mode_differences.warn_of_new_invalid_rule(config, families)
+    mode_differences.prepare_to_leave_ipvs_mode()
+    return PreparedNode(config, settings, mode, capabilities, families, facts_reader)
 
 
 def probe(mode: ProxyMode, is_stopping: Callable[[], bool]) -> Capabilities:
@@ -120,56 +143,6 @@ def write_kernel_settings(
 
     refused = {outcome.name for outcome in outcomes if outcome.result == "refused"}
     return FactsReader(localnet=ROUTE_LOCALNET not in refused)
-
-
-def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None:
-    """Log a warning if onenth is replacing a kube-proxy that forwarded INVALID packets.
-
-    Unless the ``tcp_be_liberal`` sysctl is set, onenth drops packets in conntrack state INVALID in
-    both proxy modes. kube-proxy drops them only in iptables mode. Conntrack marks packets INVALID
-    if it sees only one direction of a connection, so dropping them breaks asymmetrically routed
-    connections, even those that don't involve a Service.
-    """
-    if read_int(TCP_BE_LIBERAL):
-        return
-
-    for family in families:
-        leftovers = list_unused(config, family, SubprocessRunner(), {Proxy.KUBE_PROXY})
-        # Ignore listing errors. The agent reports them later, when it removes kube-proxy's rules.
-        with contextlib.suppress(LeftoverError):
-            if names := leftovers.find():
-                log.warning(
-                    "INVALID packets are dropped from now on, which breaks asymmetric routing",
-                    family=family.value,
-                    replaces=min(names),
-                    remedy="set conntrack.tcpBeLiberal (--conntrack-tcp-be-liberal) if only one"
-                    " direction of some connections passes through this node",
-                )
-
-
-def prepare_to_leave_ipvs_mode() -> None:
-    """Prepare for the deletion of ``kube-ipvs0``, if kube-proxy's ipvs mode left it behind.
-
-    kube-proxy assigns the Service IPs to that interface, so the node may use them as source
-    addresses, and such connections can break when the interface is deleted. This function makes new
-    connections use a node IP instead, and warns about behavior that differs from ipvs mode. The
-    agent deletes the interface later, once nothing depends on it.
-    """
-    if not has_interface(IPVS_INTERFACE):
-        return
-
-    for effect, remedy in _IPVS_MIGRATION_EFFECTS:
-        log.warning("behavior differs from ipvs mode", effect=effect, remedy=remedy)
-    try:
-        for reason in ipvs_addresses.reasons_to_keep():
-            log.warning("node depends on kube-ipvs0, which a reboot removes", reason=reason)
-        ipvs_addresses.prefer_node_address()
-    except KernelError as error:
-        log.warning(
-            "connections from this node to Services can break when kube-ipvs0 is deleted",
-            error=str(error),
-            remedy="drain and reboot the node",
-        )
 
 
 def missing_capabilities() -> list[str]:

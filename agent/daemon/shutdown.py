@@ -35,6 +35,10 @@ class Signals:
             signal.signal(number, self._record)
         signal.signal(signal.SIGHUP, signal.SIG_IGN if ignore_hangup else self._record)
 
+    def is_stopping(self) -> bool:
+        """Return whether a signal has requested shutdown."""
+        return self.stop is not None
+
     @contextlib.contextmanager
     def postponed(self) -> Iterator[None]:
         """Temporarily clear ``stop``, so that cleanup code can run commands during shutdown.

@@ -1,7 +1,7 @@
 """In-process notifications from the main loop and its workers. These are not Kubernetes Events.
 
 Logging, metrics, health checks, conntrack cleanup and failover all observe them, and are wired up
-in ``agent.daemon.agent``.
+in ``agent.daemon.components``.
 """
 
 from __future__ import annotations

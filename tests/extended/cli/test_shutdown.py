@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 #: whether a status log was requested. It runs as a subprocess because signals are process-wide.
 WAITER = """
 import os, signal, sys, threading, time
-from agent.daemon.agent import EventQueue
+from agent.daemon.event_queue import EventQueue
 from agent.daemon.shutdown import Signals
 events = EventQueue()
 signals = Signals(lambda: events.put(None), ignore_hangup=True)

@@ -10,7 +10,7 @@ import functools
 import os
 from pathlib import Path
 
-import agent.daemon.agent
+import agent.daemon.components
 import agent.proxy.iptables.mode
 from agent.cli.main import main
 from agent.failover import element_syncer, node_detector
@@ -48,8 +48,8 @@ def shorten_timeouts() -> None:
     make_iptables = functools.partial(iptables.Iptables, lock_wait=LOCK_WAIT, timeout=TOOL_TIMEOUT)
     save = functools.partialmethod(backend_choice.Tool.save, timeout=TOOL_TIMEOUT)
     for module, name, value in (
-        (agent.daemon.agent, "WatchSettings", watch_settings),
-        (agent.modes.iptables.mode, "Iptables", make_iptables),
+        (agent.daemon.components, "WatchSettings", watch_settings),
+        (agent.proxy.iptables.mode, "Iptables", make_iptables),
         (backend_choice.Tool, "save", save),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),

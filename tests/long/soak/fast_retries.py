@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import functools
 
-import agent.daemon.agent
+import agent.daemon.components
 from agent.cli.main import main
 from agent.proxy.cluster.api_source import WatchSettings
 
 if __name__ == "__main__":
-    vars(agent.daemon.agent)["WatchSettings"] = functools.partial(
+    vars(agent.daemon.components)["WatchSettings"] = functools.partial(
         WatchSettings, backoff_first=0.02, backoff_cap=0.1
     )
     main()

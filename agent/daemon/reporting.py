@@ -1,0 +1,173 @@
+"""Build the components that report on the agent: metrics, health checks, status and Events."""
+
+from __future__ import annotations
+
+import functools
+import os
+import platform
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent import __version__
+from agent.daemon import preflight
+from agent.linux import agent_socket
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
+from agent.modes import all_modes
+from agent.proxy.cluster.event_recorder import EventRecorder
+from agent.report.agent_status import status_address
+from agent.report.audit_report import AgentReport, FamilyAudit
+from agent.report.checks.rules_check import find_service_rules
+from agent.report.health import HealthCheckServer, HealthState, probe_routes
+from agent.report.http.file_descriptors import max_listeners, raise_open_files_limit
+from agent.report.http.http_server import HttpServer, HttpThread, Limits
+from agent.report.http.responses import constant
+from agent.report.metrics import Metrics
+from agent.report.metrics_route import metrics_route
+from agent.report.reporter import Reporter
+from agent.report.status_page import status_routes
+from agent.report.watch_metrics import WatchMetrics
+
+if TYPE_CHECKING:
+    import contextlib
+    from collections.abc import Iterator
+
+    from agent.daemon.preflight import PreparedNode
+    from agent.daemon.watchdog import Watchdog
+    from agent.proxy.cluster.client import Client
+    from agent.proxy.config.settings import Config
+    from agent.proxy.state.store import Store
+
+#: The metrics server's timeout. It is generous because the status page reads every Service's rules.
+_RESPONSE_TIMEOUT_SECONDS = 60.0
+#: As in kube-proxy, the agent is unhealthy once a change has been pending this many sync periods.
+_MAX_PENDING_SYNC_PERIODS = 2
+
+
+def health_timeout(config: Config) -> float:
+    """Return how many seconds a change may be pending before the agent is unhealthy."""
+    return config.sync_period * _MAX_PENDING_SYNC_PERIODS
+
+
+class Reporting:
+    """The components from ``agent.report``, wired to each other and to their HTTP servers."""
+
+    def __init__(
+        self, node: PreparedNode, store: Store, client: Client | None, watchdog: Watchdog
+    ) -> None:
+        self._node = node
+        self._config = config = node.config
+        self.metrics = self._make_metrics()
+        self.watches = WatchMetrics(self.metrics)
+        self.health = self._make_health(watchdog)
+        self.recorder = EventRecorder(client, node.settings.name)
+        self.reporter = Reporter(
+            metrics=self.metrics,
+            health=self.health,
+            create_event=self.recorder.record,
+            facts=self._describe(),
+            mode=node.mode.name,
+            node=node.settings.name,
+            failover=config.failover_level,
+            store=store,
+        )
+        self.health_ports = HealthCheckServer(
+            lambda: self.health.healthy,
+            self.reporter.port_failed,
+            max_sockets=max_listeners(raise_open_files_limit()),
+        )
+
+    def start(self, cleanups: contextlib.ExitStack) -> None:
+        """Start the servers' threads, and add their shutdown callbacks to ``cleanups``.
+
+        Raises:
+            BindError: An address can't be bound, and ``bindAddressHardFail`` is set.
+        """
+        servers = list(self._servers())
+        self.metrics.bind_failures.read_from(
+            lambda: {(server.name,): server.bind_failures for server in servers}
+        )
+
+        threads: list[HttpThread] = [*servers, self.health_ports]
+        for thread in threads:
+            cleanups.callback(thread.stop)
+            thread.start()
+        if not self._has_status_page():
+            agent_socket.serve_status(
+                lambda about: msgspec.json.encode(self.reporter.status(about))
+            )
+
+    def audit_report(self, families: list[FamilyAudit]) -> AgentReport:
+        """Combine the results of a full audit with the agent's state, for ``onenth verify``."""
+        contacts = self.watches.seconds_since_contact()
+        return AgentReport(
+            families=families,
+            # Tenants decide how large these two are, and the report must fit in a datagram.
+            status=msgspec.structs.replace(self.reporter.status(), invalid_objects=(), events=()),
+            backend=self._node.mode.backend(),
+            unserved=self.health.unserved,
+            api_failure=self.watches.api_failure(),
+            contacts={kind: seconds for (kind,), seconds in contacts.items()},
+        )
+
+    def _make_metrics(self) -> Metrics:
+        mode, families = self._node.mode, self._node.families
+        metrics = Metrics(families, mode.failure_metrics)
+        metrics.backend_info.labels(mode.backend(), self._node.capabilities.version).set(1)
+        metrics.build_info.labels(__version__, platform.python_version()).set(1)
+        # Export only the counters that this mode's rules use. The others would always read 0.
+        for counter, read in mode.packet_counters(families).items():
+            metrics.packets[counter].read_from(read)
+        metrics.tcp_be_liberal.read_from(lambda: read_int(TCP_BE_LIBERAL))
+        metrics.health_check_ports_open.read_from(lambda: len(self.health_ports.sockets))
+        metrics.health_check_ports_failing.read_from(lambda: len(self.health_ports.failed))
+        return metrics
+
+    def _make_health(self, watchdog: Watchdog) -> HealthState:
+        config, families = self._config, self._node.families
+        modes = all_modes(config, SubprocessRunner())
+        health = HealthState(
+            health_timeout(config),
+            families,
+            find_rules=functools.partial(find_service_rules, modes, families),
+            watches_node=not config.manifests,
+            unavailable={} if config.ip_families else self._node.capabilities.missing,
+            api_failure=self.watches.api_failure,
+            is_hung=watchdog.is_hung,
+        )
+        health.step()
+        return health
+
+    def _describe(self) -> dict[str, str]:
+        """Return the versions and settings to show on the status page, keyed by label."""
+        description = {
+            "node": self._node.settings.name,
+            "agent": f"onenth {__version__}, Python {platform.python_version()}",
+            "kernel": f"Linux {os.uname().release}",
+            self._node.mode.name: self._node.capabilities.description,
+            "Services from": "manifests" if self._config.manifests else "the API server",
+        }
+        if missing := preflight.missing_capabilities():
+            description["capabilities"] = f"{', '.join(missing)} is missing"
+        return description
+
+    def _has_status_page(self) -> bool:
+        """Return whether local clients can get the status over HTTP, rather than netlink."""
+        address = status_address(self._config.metrics_bind_address)
+        return address not in {"", self._config.healthz_bind_address}
+
+    def _servers(self) -> Iterator[HttpServer]:
+        hard_fail = self._config.bind_address_hard_fail
+        if address := self._config.healthz_bind_address:
+            probes = probe_routes(self.health, self.metrics)
+            yield HttpServer("health", address, probes, hard_fail=hard_fail)
+        if address := self._config.metrics_bind_address:
+            routes = status_routes(self.reporter.status)
+            limits = Limits(seconds=_RESPONSE_TIMEOUT_SECONDS)
+            if self._has_status_page() and (loopback := status_address(address)) != address:
+                yield HttpServer("status", loopback, dict(routes), limits=limits)
+            routes["/healthz"] = constant("ok")
+            routes["/metrics"] = metrics_route(self.metrics.registry)
+            routes["/proxyMode"] = constant(self._node.mode.name)
+            yield HttpServer("metrics", address, routes, hard_fail=hard_fail, limits=limits)
