@@ -39,6 +39,15 @@ _RETRY_SECONDS = 3.0
 _SETS_PER_DESTRUCTION = 32
 
 
+def _is_serving(use: ip_sets.SetUsage) -> bool:
+    """Return whether a set's endpoint is still chosen by the kernel's rules.
+
+    One rule adds clients to the set, and at least one more looks them up. The first alone is left
+    when the endpoint has been taken out, but its chain is yet to be deleted.
+    """
+    return use.references > 1
+
+
 class SetKeeper(Worker):
     """Implements ``ClientSets`` from ``sync.kernel_interface`` for one IP family."""
 
@@ -71,16 +80,18 @@ class SetKeeper(Worker):
         return self._is_supported is not False and name not in self._failed
 
     def refresh(self) -> None:
-        """Find out which sets exist. After a restart, those that rules use keep their clients."""
+        """Find out which sets exist, and which of them the kernel's rules look clients up in.
+
+        Those keep their clients, whatever an earlier agent or a failed sync meant to write.
+        """
         with self._lock:
             try:
                 self._usages = client_sets.usages(self._family)
             except KernelError as error:
                 if error.is_transient:  # otherwise, this node has no use of IP sets
                     raise
-            if not self._is_started:
-                self._ready = {name for name, use in self._usages.items() if use.references}
             self._ready &= self._usages.keys()
+            self._ready |= {name for name, use in self._usages.items() if _is_serving(use)}
 
     def provide(self, services: Mapping[Key, PortSets]) -> set[Key]:
         """Create the sets that these Services need, and return those that can't have them all."""
@@ -187,7 +198,8 @@ class SetKeeper(Worker):
         try:
             for name, use in usages.items():
                 size = client_sets.buckets_for(use.members)
-                if size > use.buckets and name in self._ready and not self.is_stopping:
+                is_needed = name in self._ready or _is_serving(use)
+                if size > use.buckets and is_needed and not self.is_stopping:
                     self._enlarge(name, size)
         finally:  # at the kernel's limit on sets, this makes room for the next attempt
             has_more = self._destroy_unused()

@@ -55,11 +55,15 @@ class Node:
 
     def set_pods(self, *numbers):
         """Replace the endpoints, and wait for the sync if an agent is running."""
-        ips = [str(ipaddress.ip_address(self._first_pod) + number) for number in numbers]
         before = self._syncs() if self.agent and self.agent.running else None
-        self.host.api.put(endpoint_slice("web", *ips, family=self.family))
+        self.put_pods(*numbers)
         if before is not None:
             until(lambda: self._syncs() > before, what=self.agent.recent_log)
+
+    def put_pods(self, *numbers):
+        """Replace the endpoints without waiting."""
+        ips = [str(ipaddress.ip_address(self._first_pod) + number) for number in numbers]
+        self.host.api.put(endpoint_slice("web", *ips, family=self.family))
 
     def _syncs(self):
         return len(self.agent.logged("synced", family=self.family))
@@ -169,6 +173,62 @@ def test_a_returning_endpoint_does_not_take_its_clients_back(node, is_killed):
     if is_killed:
         node.agent.stop(signal.SIGKILL)
         node.ipset("restore", "-exist", stdin=saved)
+    node.set_pods(0, 1)
+    if is_killed:
+        node.start()
+
+    assert node.visit(range(50)) == moved
+
+
+def fail_to_remove_a_pod(node, tmp_path):
+    """Start with pods 0 and 1, and have pod 1 leave while no rule of the Service can be written."""
+    shim = Shim(tmp_path)
+    node.set_pods(0, 1)
+    node.start(prefix=shim.prefix)
+    shim.fail("^-A KUBE-SVC-")
+    node.put_pods(0)
+    node.agent.wait_logged("sync failed")
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_an_endpoint_whose_rules_could_not_be_removed_keeps_its_clients(
+    make_node, backend, tmp_path
+):
+    node = make_node(backend)
+    fail_to_remove_a_pod(node, tmp_path)
+    first = node.visit(range(400))
+    node.set_pods(0, 1)
+
+    assert len(set(first)) == 2
+    assert node.visit(range(400)) == first
+
+
+def test_the_set_of_an_endpoint_whose_rules_could_not_be_removed_still_grows(make_node, tmp_path):
+    node = make_node()
+    fail_to_remove_a_pod(node, tmp_path)
+    node.visit(range(1000))
+
+    node.wait_for_buckets(4096, 4096)
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["running", "killed"])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_an_endpoint_whose_chain_could_not_be_deleted_does_not_take_its_clients_back(
+    make_node, backend, is_killed, tmp_path
+):
+    """The chain gets no more packets, but still has the rule that adds clients to the set."""
+    node = make_node(backend)
+    shim = Shim(tmp_path)
+    node.set_pods(0)
+    node.start(prefix=shim.prefix)
+    first = node.visit(range(50))
+    (name,) = node.sets()
+    shim.fail(name.replace("onenth4-", "^:KUBE-SEP-") + " ")
+    node.put_pods(1)
+    until(lambda: node.visit(range(1)) != first[:1])
+    moved = node.visit(range(50))
+    if is_killed:
+        node.agent.stop(signal.SIGKILL)
     node.set_pods(0, 1)
     if is_killed:
         node.start()
