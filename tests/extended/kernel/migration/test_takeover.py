@@ -168,7 +168,13 @@ def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend
         testbed.node.run(["ipvsadm", "--add-service", "--tcp-service", "192.0.2.1:80", "-s", "rr"])
         flags = ("--iptables-sync-period", "500ms")
         agent = RunningAgent(testbed.node, tmp_path, api, *flags, backend=backend).start()
-        until(lambda: testbed.node.call(sets_and_interfaces) == (set(), False))
+
+        def is_clean() -> bool:
+            sets, has_interface = testbed.node.call(sets_and_interfaces)
+            # In iptables mode, the agent has sets of its own for the Service with session affinity.
+            return not has_interface and all(name.startswith("onenth") for name in sets)
+
+        until(is_clean, what=agent.recent_log)
         agent.stop()
         servers = testbed.node.run(["ipvsadm", "--save", "--numeric"]).stdout
 
