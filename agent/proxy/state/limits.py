@@ -17,6 +17,10 @@ MAX_SOURCE_RANGES = 50_000
 #: Limit on endpoints * ports. Each pair needs a chain, and iptables-nft takes 2 s to load 10,000
 #: chains but 30 s for 20,000. An iptables-restore timeout would affect all Services.
 MAX_SERVICE_ENDPOINTS = 10_000
+#: The same limit with session affinity, where the kernel's time grows with the square of the
+#: endpoints in both modes: 10,000 hold up other Services for over 10 s. Every port keeps an
+#: endpoint, so a limit below MAX_PORTS wouldn't make the worst case any cheaper.
+MAX_STICKY_ENDPOINTS = 5000
 #: When a Service's EndpointSlices of one IP family are merged, the remaining slices are only used
 #: for ports without endpoints once this many entries (endpoints + ports) have been collected.
 MAX_CANDIDATES = 50_000

@@ -116,13 +116,17 @@ class ServiceRecord:
         limit = self._endpoint_limit
         if self.sizes.get(family, 0) <= limit:
             return ()
-        return (
-            f"the Service exceeds the limit of {limit} endpoints times ports; each node uses some",
-        )
+        what = "endpoints times ports" + (" with session affinity" if self._is_sticky else "")
+        return (f"the Service exceeds the limit of {limit} {what}; each node uses some",)
 
     @property
     def _endpoint_limit(self) -> int:
-        return limits.MAX_SERVICE_ENDPOINTS // len(self.declared)
+        limit = limits.MAX_STICKY_ENDPOINTS if self._is_sticky else limits.MAX_SERVICE_ENDPOINTS
+        return limit // len(self.declared)
+
+    @property
+    def _is_sticky(self) -> bool:
+        return any(ports[0].affinity_seconds for ports in self.declared.values() if ports)
 
 
 class _ParsedService(NamedTuple):

@@ -118,7 +118,8 @@ def random_shape(seed: int, *, scale: float = 1.0, max_rules: int = 60_000) -> S
         name_length=rng.choice([10, 63]),
     )
 
-    limit = limits.MAX_SERVICE_ENDPOINTS
+    is_sticky = shape.affinity != "None"
+    limit = limits.MAX_STICKY_ENDPOINTS if is_sticky else limits.MAX_SERVICE_ENDPOINTS
     budget = rng.choice([0, up_to(limit), up_to(limit), up_to(limit)])
     shape = dataclasses.replace(shape, endpoints=budget)
     while sum(shape.endpoint_counts()) > budget:

@@ -17,7 +17,7 @@ import pytest
 from agent.addresses import Family
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.state import limits
-from agent.proxy.state.limits import MAX_PORTS, MAX_SERVICE_ENDPOINTS
+from agent.proxy.state.limits import MAX_PORTS, MAX_SERVICE_ENDPOINTS, MAX_STICKY_ENDPOINTS
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service
@@ -94,6 +94,27 @@ def test_endpoints_beyond_the_limit_are_reported_and_unused() -> None:
 
     assert state.oversized == {key("big"): (frozenset({Family.V4}), TOO_MANY_ENDPOINTS)}
     assert len(used_ips(state)["p0", "tcp"]) == MAX_SERVICE_ENDPOINTS
+
+
+def test_all_sticky_endpoints_up_to_their_limit_are_used() -> None:
+    state = store_with_big_service(1, MAX_STICKY_ENDPOINTS)
+    state.put_service(service("big", "10.96.0.2", ports=ports(1), sessionAffinity="ClientIP"))
+
+    assert len(used_ips(state)["p0", "tcp"]) == MAX_STICKY_ENDPOINTS
+    assert state.oversized == {}
+
+
+def test_the_lower_limit_applies_only_while_a_service_has_session_affinity() -> None:
+    state = store_with_big_service(1, MAX_STICKY_ENDPOINTS + 1)
+    state.put_service(service("big", "10.96.0.2", ports=ports(1), sessionAffinity="ClientIP"))
+
+    assert len(used_ips(state)["p0", "tcp"]) == MAX_STICKY_ENDPOINTS
+    assert "5000 endpoints times ports with session affinity" in state.oversized[key("big")][1]
+
+    state.put_service(service("big", "10.96.0.2", ports=ports(1)))
+
+    assert len(used_ips(state)["p0", "tcp"]) == MAX_STICKY_ENDPOINTS + 1
+    assert state.oversized == {}
 
 
 def test_a_slice_that_grows_beyond_the_limit_is_partially_used() -> None:
@@ -242,12 +263,10 @@ def test_ports_of_unequal_size_keep_all_endpoints_within_the_limit() -> None:
         assert [len(ips) for ips in used_ips(state).values()] == [5, 1]
 
 
-@pytest.mark.parametrize(
-    "spec", [{"sessionAffinity": "ClientIP"}, {"externalIPs": [f"192.0.2.{n}" for n in range(4)]}]
-)
-def test_affinity_and_many_addresses_do_not_lower_the_endpoint_limit(spec: dict[str, Any]) -> None:
+def test_many_addresses_do_not_lower_the_endpoint_limit() -> None:
     state = store_with_big_service(1, MAX_SERVICE_ENDPOINTS)
-    state.put_service(service("big", "10.96.0.2", ports=ports(1), **spec))
+    ips = [f"192.0.2.{n}" for n in range(4)]
+    state.put_service(service("big", "10.96.0.2", ports=ports(1), externalIPs=ips))
 
     assert len(used_ips(state)["p0", "tcp"]) == MAX_SERVICE_ENDPOINTS
 
