@@ -1,7 +1,7 @@
 """Do what takes a request or a message per IP set or member, of which there can be thousands.
 
-pyroute2 needs 0.1 to 0.3 ms for each, and so only swaps, empties and destroys sets. The format is
-defined in ``linux/netfilter/ipset/ip_set.h``. Requests go to this thread's network namespace.
+pyroute2 needs 0.1 to 0.3 ms for each, and so only swaps and empties sets. The format is defined
+in ``linux/netfilter/ipset/ip_set.h``. Requests go to this thread's network namespace.
 
 All functions raise KernelError if a request fails.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
-from agent.errors import KernelError
+from agent.errors import KernelError, NetlinkError
 from agent.linux.netlink import (
     FAMILIES,
     NetlinkSocket,
@@ -28,7 +28,7 @@ from agent.linux.netlink import (
 from agent.linux.nftables_netlink import decode_string
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from agent.addresses import Family
 
@@ -40,6 +40,7 @@ _MODULE = Path("/sys/module/ip_set")
 #: Set once this process has created a set, as a container may not show the module.
 _HAS_CREATED = threading.Event()
 _CREATE = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_CREATE
+_DESTROY = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_DESTROY
 _LIST = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_LIST
 _ADD = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_ADD
 _PROTOCOL = attribute(1, b"\6")  # the oldest version that every kernel speaks
@@ -120,6 +121,18 @@ def create(family: Family, buckets: Mapping[str, int], *, timeout: int) -> dict[
             else:
                 _HAS_CREATED.set()
     return errors
+
+
+def destroy(unwanted: Iterable[str]) -> None:
+    """Destroy sets, and skip those that are busy or already gone."""
+    with NetlinkSocket() as channel:
+        for name in unwanted:
+            body = _PROTOCOL + string(_NAME, name)
+            try:
+                channel.request(f"destroying IP set {name}", 0, _DESTROY, body)
+            except NetlinkError as error:
+                if error.number not in {errno.ENOENT, *BUSY_ERRORS}:
+                    raise
 
 
 def _number(kind: int, value: int) -> bytes:

@@ -15,7 +15,7 @@ import msgspec
 from agent import logs
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, ReadError
-from agent.linux import nfacct, nftables_netlink
+from agent.linux import ip_sets, nfacct, nftables_netlink
 from agent.migration import ipvs
 from agent.proxy.iptables.kernel import backend_choice, client_sets, leftovers
 from agent.proxy.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
@@ -247,7 +247,7 @@ class IptablesMode:
             destroy = functools.partial(client_sets.destroy_when_released, family, names)
             yield Leftover(_SETS, destroy)
         else:
-            yield Leftover(_SETS, functools.partial(client_sets.destroy, names))
+            yield Leftover(_SETS, functools.partial(ip_sets.destroy, names))
 
     def _leftover_rules(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         has_ipvs = Proxy.KUBE_PROXY in proxies and bool(ipvs.set_names(family))

@@ -12,13 +12,11 @@ These functions raise KernelError if a request fails. ``set_keeper`` decides whe
 
 from __future__ import annotations
 
-import errno
 import re
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pyroute2 import IPSet
-from pyroute2 import NetlinkError as PyrouteError
 
 from agent.errors import LeftoverError
 from agent.linux import ip_sets
@@ -27,7 +25,7 @@ from agent.proxy.iptables.rules.chain_names import client_set
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
+    from collections.abc import Container, Mapping
 
     from agent.addresses import Family
     from agent.errors import KernelError
@@ -62,7 +60,8 @@ def create(family: Family, buckets: Mapping[str, int]) -> dict[str, KernelError]
     # A set may be left from before, or another program may have restored it at a newer revision.
     existing = buckets.keys() & ip_sets.names()
     if existing:
-        destroy(existing)
+        ip_sets.destroy(existing)
+        existing.intersection_update(ip_sets.names())
     errors = ip_sets.create(family, buckets, timeout=_TIMEOUT_SECONDS)
     if old := existing - errors.keys():  # one that is in use can only be emptied
         query("emptying IP sets", IPSet, lambda sock: [sock.flush(name) for name in old])
@@ -78,21 +77,7 @@ def enlarge(family: Family, name: str, buckets: int) -> None:
     ip_sets.copy_members(name, spare)
     query(f"enlarging IP set {name}", IPSet, lambda sock: sock.swap(name, spare))
     ip_sets.copy_members(spare, name)  # the clients that arrived during the first copy
-    destroy([spare])
-
-
-def destroy(names: Iterable[str]) -> None:
-    """Destroy sets, and skip those that are busy or already gone."""
-
-    def destroy_each(sock: Any) -> None:
-        for name in names:
-            try:
-                sock.destroy(name)
-            except PyrouteError as error:
-                if error.code not in {errno.ENOENT, *ip_sets.BUSY_ERRORS}:
-                    raise
-
-    query("destroying IP sets", IPSet, destroy_each)
+    ip_sets.destroy([spare])
 
 
 def destroy_when_released(family: Family, names: Container[str]) -> None:
@@ -107,6 +92,6 @@ def destroy_when_released(family: Family, names: Container[str]) -> None:
             )
         if released := [name for name, use in remaining.items() if not use.references]:
             started = time.monotonic()
-            destroy(released)
+            ip_sets.destroy(released)
             deadline += time.monotonic() - started  # thousands of sets can take a minute
         time.sleep(_RELEASE_POLL_SECONDS)

@@ -221,7 +221,7 @@ class SetKeeper(Worker):
             unused = self._usages.keys() - self._wanted.keys()
             released = [name for name in unused if not self._usages[name].references]
             if released:
-                client_sets.destroy(released[:_SETS_PER_DESTRUCTION])
+                ip_sets.destroy(released[:_SETS_PER_DESTRUCTION])
         has_more = len(released) > _SETS_PER_DESTRUCTION
         if unused:
             delay = 0.0 if has_more else _RETRY_SECONDS
