@@ -22,7 +22,6 @@ from agent.linux.local_http import LocalHttpError, fetch, local_url
 from agent.proxy.config.loader import settings_options
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
-    UNRECOGNIZED_PODS_ADVICE,
     FamilyStatus,
     LoggedEvent,
     OtherNodes,
@@ -121,9 +120,14 @@ def as_text(status: Status) -> Iterator[str]:
     yield from _field("running since", status.started)
     pending = ", ".join(pluralize(number, kind) for kind, number in status.pending.items())
     yield from _field("pending", pending)
+    ejected = abbreviate_list(status.other_nodes.ejected, _MAX_SHOWN)
+    yield from _condition_lines(status, "", shown=ejected)
     yield from _other_node_lines(status.other_nodes)
     for family in status.families:
         yield from _family_lines(family)
+        yield from _condition_lines(status, family.family, shown=family.failover_error)
+        if family.ignored:
+            yield from _field("  remedy", family_remedy(family.family))
 
     yield from _section("latest events", map(_format_event, status.events))
     problems = (
@@ -159,7 +163,7 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
     dispatch = _DISPATCH_DESCRIPTIONS.get(family.dispatch, family.dispatch)
     yield from _field("  dispatch", dispatch or "no rules yet")
     yield from _field("  node address", family.node_ip or "none")
-    yield from _pod_traffic_lines(family)
+    yield from _field("  pod traffic", family.pod_detection)
     yield from _failover_lines(family)
     yield from _field("  last sync", family.last_sync or "never")
     yield from _field("  last audit", family.last_audit or "never")
@@ -168,28 +172,18 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
         yield from _field("  pending", f"the oldest change is {family.pending_seconds:g} s old")
     if family.failures:
         yield from _field("  failing", f"{pluralize(family.failures, 'sync')} in a row")
-        yield from _field("  error", family.sync_error)
-    if family.check_error:
-        yield from _field("  cannot check", family.check_error)
-    if family.takeover_error:
-        yield from _field("  leftovers", family.takeover_error)
-    if family.ignored:
-        yield from _field("  remedy", family_remedy(family.family))
-    if family.contested:
-        yield from _field("  conflict", "another program keeps changing these rules")
-    for problem in family.kernel_problems:
-        yield from _field("  kernel", problem)
-    for item in family.quarantined:
-        yield from _field("  quarantined", f"{item.service} until {item.retry_at}: {item.reason}")
-    for service, reason in family.oversized.items():
-        yield from _field("  oversized", f"{service} is partially served: {reason}")
 
 
-def _pod_traffic_lines(family: FamilyStatus) -> Iterator[str]:
-    yield from _field("  pod traffic", family.pod_detection)
-    if family.unreachable_from_pods:
-        names = abbreviate_list(family.unreachable_from_pods, _MAX_SHOWN)
-        yield from _field("  affected", f"{names}: {UNRECOGNIZED_PODS_ADVICE}")
+def _condition_lines(status: Status, family: str, *, shown: str) -> Iterator[str]:
+    """Yield a row for each case of the conditions of an IP family or, with "", of the node.
+
+    ``shown`` is a detail that another row includes.
+    """
+    indent = "  " if family else ""
+    for condition in status.conditions:
+        for detail in condition.details:
+            if condition.family == family and detail != shown:
+                yield from _field(indent + condition.label, detail)
 
 
 def _failover_lines(family: FamilyStatus) -> Iterator[str]:
@@ -197,11 +191,6 @@ def _failover_lines(family: FamilyStatus) -> Iterator[str]:
     pending = ", but its table is not written yet" if family.failover_pending else ""
     if family.failover:
         yield from _field("  failover", f"{family.failover}{error}{pending}")
-    if family.failover_limitation:
-        yield from _field("  limited", family.failover_limitation)
-    if family.failover_full_sets:
-        advice = "use 'onenth top' to check whether a client is flooding a Service"
-        yield from _field("  full sets", f"{', '.join(family.failover_full_sets)}: {advice}")
     for service, ips in list(family.ejected.items())[:_MAX_SHOWN]:
         yield from _field("  ejected", f"{service}: {', '.join(ips)}")
     if len(family.ejected) > _MAX_SHOWN:

@@ -79,12 +79,12 @@ class Components:
         self.reporting = Reporting(node, self._store, client, self.watchdog)
         self.failover = self._make_failover(client)
         self._source = self._make_source(client)
-        self._cleaners = self._make_cleaners()
+        self.cleaners = self._make_cleaners()
         self._observers: list[Observer] = [
             self.reporting.reporter,  # logs, metrics, status and Kubernetes Events
             self.reporting.health,  # the state behind /healthz, /livez and /readyz
             self.reporting.health_ports,  # opens health check node ports
-            *self._cleaners,  # delete stale conntrack entries
+            *self.cleaners,  # delete stale conntrack entries
             self.failover,  # keeps traffic away from failed endpoints and nodes
         ]
 
@@ -101,7 +101,7 @@ class Components:
     def start(self) -> None:
         """Start the background threads. Raises BindError, like ``Reporting.start``."""
         self.reporting.start(self._cleanups)
-        for cleaner in self._cleaners:
+        for cleaner in self.cleaners:
             self._cleanups.callback(cleaner.stop)
             cleaner.start()
         self.failover.start()

@@ -20,7 +20,8 @@ from agent.linux import agent_socket
 from agent.linux.subprocess_runner import cpu_seconds_with_children
 from agent.proxy.sync.controller import STEP_PERIOD
 from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
-from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS, identity
+from agent.report.checks.findings import repeated_findings
+from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS
 
 if TYPE_CHECKING:
     import socket
@@ -123,14 +124,10 @@ class FullAudit:
 
     def _check_kernel(self, family: Family) -> _Sliced[list[Finding]]:
         """Return the problems that two checks find, since a pod's route can be missing briefly."""
-        first = {identity(item): item for item in self.kernel_check.check(family, _SAMPLE_SIZE)}
+        first = list(self.kernel_check.check(family, _SAMPLE_SIZE))
         yield RECHECK_DELAY_SECONDS if first else 0.0
-        return [
-            finding
-            for finding in (self.kernel_check.check(family, _SAMPLE_SIZE) if first else ())
-            if (before := first.get(identity(finding)))
-            and (not finding.endpoints or set(finding.endpoints) & set(before.endpoints))
-        ]
+        second = self.kernel_check.check(family, _SAMPLE_SIZE) if first else ()
+        return list(repeated_findings(first, second))
 
 
 def _audit_and_repair(

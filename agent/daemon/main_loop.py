@@ -84,6 +84,7 @@ class MainLoop:
         components.controller.step()
         components.failover.step()
         components.reporting.health.step()
+        components.reporting.reporter.step(components.cleaners)
         components.full_audit.step()
         components.reporting.recorder.retry(components.reporting.reporter.is_current)
         if components.controller.ready:

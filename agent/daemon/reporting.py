@@ -19,7 +19,8 @@ from agent.proxy.cluster.event_recorder import EventRecorder
 from agent.report.agent_status import status_address
 from agent.report.audit_report import AgentReport, FamilyAudit
 from agent.report.checks.rules_check import find_service_rules
-from agent.report.health import HealthCheckServer, HealthState, probe_routes
+from agent.report.health import HealthState, probe_routes
+from agent.report.health_check_server import HealthCheckServer
 from agent.report.http.file_descriptors import max_listeners, raise_open_files_limit
 from agent.report.http.http_server import HttpServer, HttpThread, Limits
 from agent.report.http.responses import constant

@@ -16,7 +16,7 @@ from agent.addresses import Family, is_loopback
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.inspection import add_rules, inspect_node
 from agent.diagnostics.node_matrix import NodeMatrix, Traffic, destination_of, local_pods
-from agent.diagnostics.node_report import NodeReport, NodeRequest, repeated_findings
+from agent.diagnostics.node_report import NodeReport, NodeRequest
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.model import Origin, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
@@ -26,7 +26,7 @@ from agent.diagnostics.top.failover import ejected_endpoints
 from agent.errors import InspectionError
 from agent.linux.interface_addresses import list_node_addresses
 from agent.linux.nft.chain import MAX_COMMENT
-from agent.report.checks.findings import Finding
+from agent.report.checks.findings import Finding, repeated_findings
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:

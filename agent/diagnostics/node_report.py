@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import zlib
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,9 +18,6 @@ from agent.diagnostics.target import ConnectTarget, Destination
 from agent.proxy.state.external_addresses import IgnoredAddress
 from agent.proxy.state.model import FailoverLevel
 from agent.report.checks.findings import Finding
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -83,13 +79,3 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
     has_ovs: bool = False
     min_sync_period: float = 0.0
     failover: FailoverLevel = FailoverLevel.EJECT
-
-
-def repeated_findings(first: Iterable[Finding], second: Iterable[Finding]) -> tuple[Finding, ...]:
-    """Return the findings of a second round that the first one had too.
-
-    A deleted pod's route disappears before its endpoint does, so a missing route only counts as
-    repeated if it is missing for the same endpoint.
-    """
-    earlier = {subject for finding in first for subject in finding.endpoints or [finding.text]}
-    return tuple(f for f in second if not earlier.isdisjoint(f.endpoints or [f.text]))

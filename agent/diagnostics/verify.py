@@ -19,16 +19,16 @@ from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_leftovers
 from agent.modes import all_modes
 from agent.proxy.config.click_options import default_config
-from agent.report.agent_status import AgentState
 from agent.report.audit_report import AgentReport
 from agent.report.checks.findings import Finding, FindingKind
+from agent.report.conditions import ProxyCondition
 from agent.text import pluralize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from agent.proxy.sync.drift import Drift
-    from agent.report.agent_status import FamilyStatus
+    from agent.report.agent_status import ActiveCondition, FamilyStatus
     from agent.report.audit_report import FamilyAudit, TableAudit
 
 #: Describes each value of ``Drift.what``.
@@ -38,6 +38,13 @@ _DRIFT_TEXTS = {
     "stray": "no Service needs it",
     "dormant": "the table was dormant, so its rules had no effect",
     "no jump": "a jump to onenth's chains was missing",
+}
+#: The conditions that have a finding of their own, by reason. All others are warnings.
+_FINDINGS = {
+    ProxyCondition.WATCH_FAILING.value.reason: FindingKind.WATCH_FAILING,
+    ProxyCondition.FAMILY_UNSUPPORTED.value.reason: FindingKind.NOT_AUDITED,
+    ProxyCondition.SYNC_FAILING.value.reason: FindingKind.NOT_AUDITED,
+    ProxyCondition.SERVICES_QUARANTINED.value.reason: FindingKind.QUARANTINED,
 }
 _CHECK_LOG = "check the agent's log and 'onenth status'"
 
@@ -112,9 +119,29 @@ def verify_node(timeout: float) -> Verification:
     except KernelError as error:
         result.not_checked.append(f"other proxies' rules and the guard for 127.0.0.1: {error}")
 
-    if status.state is AgentState.DEGRADED and not (result.findings or result.warnings):
-        result.warnings.append(f"{status.summary}; see 'onenth status'")
+    result.warnings += condition_warnings(status.conditions, result)
     return result
+
+
+def condition_warnings(conditions: Iterable[ActiveCondition], result: Verification) -> list[str]:
+    """Describe the agent's conditions, apart from those that ``result`` already reports."""
+    warnings = []
+    for condition in conditions:
+        if _is_reported(condition, result):
+            continue
+        text = "; ".join(condition.brief_details)
+        if condition.degrades:
+            text = "; ".join([condition.summary, *condition.brief_details, "see 'onenth status'"])
+        warnings.append(text if condition.family in text else f"{condition.family}: {text}")
+    return warnings
+
+
+def _is_reported(condition: ActiveCondition, result: Verification) -> bool:
+    if kind := _FINDINGS.get(condition.reason):
+        families = {Family(condition.family)} if condition.family else {None, *Family}
+        return any(each.kind is kind and each.family in families for each in result.findings)
+    texts = {*result.warnings, *(each.message for each in result.findings)}
+    return texts.issuperset(condition.details)
 
 
 def _ask_agent(timeout: float) -> AgentReport:
@@ -172,16 +199,13 @@ def _add_family(result: Verification, audit: FamilyAudit, state: FamilyStatus) -
         FamilySummary(state.family, rules, state.services, state.failover, state.ejected)
     )
     if state.ignored:
-        result.warnings.append(f"{state.family} syncs fail, but no Service has such an address")
         return
 
     result.findings += _drift_findings(family, audit.rules)
     result.findings += _drift_findings(family, audit.failover)
     result.findings += _sync_findings(audit, state)
 
-    if state.failover_error:
-        result.warnings.append(f"{state.family} failover is unavailable: {state.failover_error}")
-    elif audit.failover.error:
+    if audit.failover.error and not state.failover_error:
         result.not_checked.append(f"the {state.family} failover rules: {audit.failover.error}")
 
     if audit.kernel_error:
@@ -190,8 +214,7 @@ def _add_family(result: Verification, audit: FamilyAudit, state: FamilyStatus) -
         # Only a connection can tell whether the default route leads to a pod. And a Service's full
         # affinity list may hold mostly expired entries.
         if finding.example_route or finding.service:
-            text = ": ".join(filter(None, (finding.service, finding.text)))
-            result.warnings.append(f"{text} (should be: {finding.expected})")
+            result.warnings.append(finding.message)
         else:
             result.findings.append(finding)
 

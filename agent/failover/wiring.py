@@ -15,6 +15,7 @@ import time
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
+from agent.failover.conditions import FailoverCondition, conditions_after
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.local_ips import LocalIPs
 from agent.failover.kernel.resetter import Resetter, has_raw_sockets
@@ -30,6 +31,7 @@ from agent.linux.nftables_netlink import read_counter
 from agent.proxy.config.settings import node_settings
 from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.proxy.sync.events import (
+    ConditionChecked,
     DestinationsChanged,
     DestinationsChanging,
     FailoverChecked,
@@ -77,6 +79,7 @@ class FailoverComponents:
     ) -> None:
         self._level = level = config.failover_level
         self._metrics = metrics
+        self._report = report
         self._wake = functools.partial(submit, None)
 
         self._tables = [TableWriter(family, runner, ruleset, self._wake) for family in families]
@@ -127,6 +130,8 @@ class FailoverComponents:
 
     def observe(self, event: SyncEvent) -> None:
         """Forward an event, such as an endpoint change, to the components that depend on it."""
+        for condition in conditions_after(event):
+            self._report(condition)
         if isinstance(event, DestinationsChanging):
             self._syncers[event.family].withdraw(event)
         if isinstance(event, FailoverChecked) and not event.error:
@@ -150,6 +155,10 @@ class FailoverComponents:
         for syncer in self._syncers.values():
             if syncer.step():
                 self._wake()
+
+        workers = self._detector, *self._resetters.values()
+        cases = {error: {"error": error} for each in workers for error in each.lasting_errors()}
+        self._report(ConditionChecked(FailoverCondition.WORKER_FAILING, cases))
 
     def close(self) -> None:
         """Stop the threads, and delete the alternates, which would go stale. The rules stay."""

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+#: A task that has been failing for this long has outlasted several retries.
+_LASTING_SECONDS = 10.0
+
 
 def retry_seconds(retries: int) -> float:
     """Return the delay after a failed step: one second, doubled for each retry, up to a minute."""
@@ -60,6 +63,7 @@ class Worker(ABC):
 
     def __init__(self, name: str, failure: str) -> None:
         self._failure_event = failure
+        self._failing: dict[str, tuple[float, str]] = {}  # since when, and the latest error
         self._woken = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -95,6 +99,26 @@ class Worker(ABC):
         """
         return not self._stopping.wait(seconds)
 
+    def record_failure(self, task: str, error: Exception) -> float:
+        """Note that a task has failed, and return for how many seconds it has been failing."""
+        now = time.monotonic()
+        since, _ = self._failing.get(task, (now, ""))
+        self._failing[task] = since, str(error)
+        return now - since
+
+    def record_success(self, task: str) -> None:
+        """Forget a task's failures."""
+        self._failing.pop(task, None)
+
+    def is_failing(self, task: str) -> bool:
+        """Return whether a task failed the last time that it ran."""
+        return task in self._failing
+
+    def lasting_errors(self) -> list[str]:
+        """Return the latest error of each task that keeps failing. Any thread may call this."""
+        limit = time.monotonic() - _LASTING_SECONDS
+        return [error for since, error in self._failing.copy().values() if since <= limit]
+
     def _run(self) -> None:
         retries = 0
         self._woken.wait()
@@ -108,9 +132,11 @@ class Worker(ABC):
             try:
                 delay = self.step()
                 retries = 0
+                self.record_success("step")
             except (KernelError, OSError) as error:
                 delay = min_delay = retry_seconds(retries)
                 retries += 1
+                self.record_failure("step", error)
                 logs.get().warning(self._failure_event, error=str(error), retry_seconds=delay)
 
             # Stay within ``cpu_share``: at 5%, for example, sleep for 19 times the step's CPU time.

@@ -9,6 +9,7 @@ from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.state.destinations import ejected_of
 from agent.proxy.state.ejection import AddressProblem, NodeState
 from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync import events
 from agent.proxy.sync.rate_limit import RateLimit
 from agent.report.agent_status import MAX_ERROR_CHARS, OtherNodes, UnprotectedNodes
 
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from agent.addresses import Family
-    from agent.proxy.sync import events
     from agent.report.agent_status import FamilyStatus
     from agent.report.metrics import Metrics
 
@@ -79,50 +79,32 @@ class FailoverReporter:
             status.failover = str(level)
             status.failover_pending = level is not FailoverLevel.NONE
 
-    def checked(self, event: events.FailoverChecked) -> None:
-        """Report when the failover table needs repair, can't be written, or has recovered.
+    def observe(self, event: events.SyncEvent) -> None:
+        """Report an event, or ignore it if it isn't about failover."""
+        match event:
+            case events.NodesProbed():
+                self.nodes_probed(event)
+            case events.DestinationsChanged():
+                self.destinations_changed(event)
+            case events.FailoverChecked():
+                self.checked(event)
+            case events.FailoverSetsChecked(family, names):
+                self._statuses[family].failover_full_sets = names
+                self._metrics.failover_full_sets.labels(family.value).set(len(names))
+            case events.ConnectionsReset():
+                self.connections_reset(event)
 
-        An error that affects both IP families is logged once, but appears in the status of each.
-        """
+    def checked(self, event: events.FailoverChecked) -> None:
+        """Record whether the failover table could be written, and log it if it needed repair."""
         family = event.family.value
         status = self._statuses[event.family]
         status.failover_pending = False
-        self._report_limitation(status, event.limitation or "")
-
-        known_errors = {other.failover_error for other in self._statuses.values()}
-        before = status.failover_error
-        status.failover_error = error = (event.error or "")[:MAX_ERROR_CHARS]
-        self._metrics.failover_available.labels(family).set(not error)
-
+        status.failover_limitation = event.limitation or ""
+        status.failover_error = (event.error or "")[:MAX_ERROR_CHARS]
+        self._metrics.failover_available.labels(family).set(not event.error)
         if event.drift:
             text = "failover table was modified, restoring it"
             self._record(log.warning, text, family=family, difference=event.drift)
-        if error and error not in known_errors:
-            effect = "Services work, but connections are not retried and no node is ejected"
-            self._record(log.warning, "failover unavailable", error=error, effect=effect)
-            note = f"Failover is unavailable: {error}"
-            self._create_event(NodeEvent("FailoverUnavailable", "Sync", note))
-        elif before and not error:
-            self._record(log.info, "failover available again", family=family)
-
-    def _report_limitation(self, status: FamilyStatus, limitation: str) -> None:
-        known_limitations = {other.failover_limitation for other in self._statuses.values()}
-        if limitation and limitation not in known_limitations:
-            self._record(log.warning, "failover limited", reason=limitation)
-        status.failover_limitation = limitation
-
-    def sets_checked(self, event: events.FailoverSetsChecked) -> None:
-        """Report which nftables sets in the failover table are full, or that all have room again.
-
-        A connection that can't be recorded because a set is full gets no failover.
-        """
-        family = event.family.value
-        self._statuses[event.family].failover_full_sets = event.full_sets
-        self._metrics.failover_full_sets.labels(family).set(len(event.full_sets))
-        if names := list(event.full_sets):
-            self._record(log.warning, "failover sets full", family=family, sets=names)
-        else:
-            self._record(log.info, "failover sets no longer full", family=family)
 
     def nodes_probed(self, event: events.NodesProbed) -> None:
         """Report newly ejected and restored nodes, and update the node counts.
@@ -134,7 +116,7 @@ class FailoverReporter:
         states = {name: state for name, state in event.states.items() if name not in problems}
 
         before = set(self.other_nodes.ejected)
-        ejected = {name for name, state in states.items() if state.is_dead or state.is_ejected}
+        ejected = set(event.ejected_nodes)
         for name in sorted(ejected - before):
             self._report_ejection(name, states[name])
         # A node drops out of ``states`` when it no longer hosts endpoints. That isn't a recovery.

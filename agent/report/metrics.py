@@ -423,6 +423,12 @@ class Metrics(MetricSet):
             "Number of API objects that are entirely or partly invalid.",
             kind=_KINDS,
         )
+        self.conditions = self._scraped_gauge(
+            "onenth_condition",
+            "1 while the node has this condition, otherwise 0. If degrades is true, the status"
+            " is degraded in the meantime.",
+            ("reason", "degrades"),
+        )
         self.services = self._gauge("onenth_services", "Number of Services.")
         self.endpoints = self._gauge("onenth_endpoints", "Number of endpoints across all Services.")
 

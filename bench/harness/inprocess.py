@@ -36,7 +36,8 @@ from agent.proxy.sync.family_loop import FamilyLoop
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.proxy.sync.takeover import Takeover
-from agent.report.health import HealthCheckServer, HealthState
+from agent.report.health import HealthState
+from agent.report.health_check_server import HealthCheckServer
 from agent.report.metrics import Metrics
 from agent.report.reporter import Reporter
 from bench.harness import objects

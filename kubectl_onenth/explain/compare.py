@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from agent.addresses import split_endpoint
-from agent.diagnostics.node_report import repeated_findings
 from agent.diagnostics.probe.model import ProbeReport
 from agent.diagnostics.programmed import Absence
 from agent.linux.nft.chain import MAX_COMMENT
+from agent.report.checks.findings import repeated_findings
 from agent.text import truncate
 from kubectl_onenth.explain.evidence import Difference, Evidence
 

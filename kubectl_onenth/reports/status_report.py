@@ -10,7 +10,6 @@ import msgspec
 from agent import __version__
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
-    UNRECOGNIZED_PODS_ADVICE,
     AgentState,
     Status,
 )
@@ -26,7 +25,7 @@ from kubectl_onenth.reports.lines import Line, format_node_count, table
 from kubectl_onenth.reports.responses import NoResponse, check_counts
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from kubectl_onenth.objects.nodes import ClusterNode
 
@@ -148,38 +147,30 @@ def _with_status(row: NodeRow, status: Status) -> NodeRow:
         services=max((family.services for family in families), default=0),
         endpoints=sum(family.endpoints for family in families),
         failover=next((family.failover for family in families), ""),
-        problems=tuple(map(truncate, dict.fromkeys(_problems(status, quarantined)))),
-        notes=tuple(map(truncate, _notes(status))),
+        problems=tuple(map(truncate, dict.fromkeys(_problems(status)))),
+        notes=tuple(map(truncate, dict.fromkeys(_notes(status)))),
     )
 
 
 def _notes(status: Status) -> Iterator[str]:
-    if local := {name for family in status.families for name in family.unreachable_from_pods}:
-        yield f"{abbreviate_list(sorted(local))}: {UNRECOGNIZED_PODS_ADVICE}"
-    limitations = {family.failover_limitation for family in status.families}
-    for limitation in sorted(limitations - {""}):
-        yield f"failover is limited: {limitation}"
+    for condition in status.conditions:
+        if not condition.degrades:
+            yield from condition.brief_details
     if names := status.other_nodes.unanswered_names:
         yield f"no reply to probes from {abbreviate_list(names)}: {UNANSWERED_ADVICE}"
     for group in status.other_nodes.unprotected:
         yield f"failover leaves {abbreviate_list(group.names)} unprotected: {group.advice}"
 
 
-def _problems(status: Status, quarantined: Collection[str]) -> Iterator[str]:
+def _problems(status: Status) -> Iterator[str]:
     """Yield an unhealthy agent's summary followed by the details, or nothing if it is healthy."""
     if status.state is AgentState.HEALTHY:
         return
     yield status.summary or status.state.value
-    for family in status.families:
-        yield from family.kernel_problems
-        if family.failover_error:
-            yield family.failover_error
-    if status.other_nodes.ejected:
-        yield f"ejected unreachable nodes: {abbreviate_list(status.other_nodes.ejected)}"
-    if quarantined:
-        yield f"quarantined: {abbreviate_list(sorted(quarantined))}"
-    if oversized := {service for family in status.families for service in family.oversized}:
-        yield f"oversized: {abbreviate_list(sorted(oversized))}"
+    for condition in status.conditions:
+        if condition.degrades:
+            yield condition.summary
+            yield from condition.brief_details
 
 
 def _seconds_between(earlier: str, later: str) -> int | None:

@@ -151,8 +151,10 @@ class DetectorThread(Worker):
                     durations = ReplyReader(sock).unresponsive(family, MAX_UNRESPONSIVE_ENDPOINTS)
             except KernelError as error:
                 self._warn(error)
+                self.record_failure("read", error)
                 return None
             if durations is None:
+                self.record_success("read")
                 self._socket.close()
                 self._probe_all_until = time.monotonic() + _PROBE_ALL_SECONDS
                 return None
@@ -161,6 +163,7 @@ class DetectorThread(Worker):
                 for ip, seconds in durations.items()
                 if seconds >= _MIN_UNRESPONSIVE_SECONDS
             }
+        self.record_success("read")
         return ips
 
     def _has_replied(self, ips: Collection[str], since: float) -> bool | None:

@@ -59,7 +59,6 @@ class Cleaner(Worker):
         self._lock = threading.Lock()
         #: The events that call for a scan. They are only removed once one has succeeded.
         self._pending: dict[Family, list[DestinationsChanged]] = defaultdict(list)
-        self._failing_since: dict[Family, float] = {}
         self._retries = 0
 
     def observe(self, event: SyncEvent) -> None:
@@ -84,20 +83,26 @@ class Cleaner(Worker):
             retry = retry_seconds(self._retries)
             self._retries += 1
 
+        has_failed = False
         for family, events in pending.items():
-            started = time.monotonic()
-            if self._scan(family, events, retry):
-                self._failing_since.pop(family, None)
-                done = len(events)
-            else:
-                failing_for = started - self._failing_since.setdefault(family, started)
+            try:
+                self._scan(family, events)
+            except KernelError as error:
+                logs.get().warning(
+                    _FAILURE_EVENT, family=family.value, error=str(error), retry_seconds=retry
+                )
+                has_failed = True
+                failing_for = self.record_failure(family.value, error)
                 done = len(events) - 1 if failing_for > _MAX_BACKLOG_SECONDS else 0
+            else:
+                self.record_success(family.value)
+                done = len(events)
             with self._lock:
                 del self._pending[family][:done]
-        return retry if self._failing_since else None
+        return retry if has_failed else None
 
-    def _scan(self, family: Family, events: Sequence[DestinationsChanged], retry: float) -> bool:
-        """Delete the stale entries, and return whether that succeeded."""
+    def _scan(self, family: Family, events: Sequence[DestinationsChanged]) -> None:
+        """Delete the stale entries. Raises KernelError."""
         log = logs.get().bind(family=family.value)
         started = time.monotonic()
         deleted = 0
@@ -106,14 +111,10 @@ class Cleaner(Worker):
                 deleted += conntrack.delete(family, batch) if batch else 0
                 if self.is_stopping:
                     break
-        except KernelError as error:
-            log.warning(_FAILURE_EVENT, error=str(error), retry_seconds=retry)
-            return False
         finally:
             self._measure(family, time.monotonic() - started, deleted)
             if deleted:
                 log.info("stale conntrack entries deleted", count=deleted)
-        return True
 
     @abstractmethod
     def _is_relevant(self, change: DestinationChange) -> bool:

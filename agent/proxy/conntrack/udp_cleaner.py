@@ -99,7 +99,7 @@ class UdpCleaner(Cleaner):
         if not (current.services() or former_at or abandoned):
             return
         # After a failure, the changes may be incomplete.
-        if family in self._failing_since or any(event.is_restored for event in events):
+        if self.is_failing(family.value) or any(event.is_restored for event in events):
             flows = conntrack.connections(family, "udp")
         else:
             flows = self._affected_flows(family, changes)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from agent.addresses import Family, SocketAddress
+    from agent.conditions import Cases, Condition
     from agent.errors import KernelError, LeftoverError
     from agent.proxy.cluster.objects import Key, Kind
     from agent.proxy.state.destinations import DestinationChange, Destinations
@@ -153,10 +154,10 @@ class TakeoverFailed(NamedTuple):
 
 
 class KernelChecked(NamedTuple):
-    """Kernel settings and routes were checked. ``problems`` maps each problem to its fix."""
+    """Kernel settings and routes were checked. Each of ``problems`` ends with its fix."""
 
     family: Family
-    problems: Mapping[str, str]
+    problems: Sequence[str]
 
 
 class CiliumFound(NamedTuple):
@@ -215,6 +216,15 @@ class NodesProbed(NamedTuple):
     #: For each node that can't be probed, why it has no usable address.
     address_problems: Mapping[str, AddressProblem] = MappingProxyType({})
 
+    @property
+    def ejected_nodes(self) -> list[str]:
+        """The sorted names of the nodes to report as ejected, including those on trial."""
+        return sorted(
+            name
+            for name, state in self.states.items()
+            if (state.is_dead or state.is_ejected) and name not in self.address_problems
+        )
+
 
 class EjectionChanged(NamedTuple):
     """Nodes were ejected or restored, which may change the rules of an IP family."""
@@ -250,8 +260,17 @@ class ConnectionsReset(NamedTuple):
     number: int
 
 
+class ConditionChecked(NamedTuple):
+    """``cases`` replaces the cases of a condition in an IP family or, with None, on the node."""
+
+    condition: Condition
+    cases: Cases
+    family: Family | None = None
+
+
 SyncEvent = (
     ObjectRejected
+    | ConditionChecked
     | ObjectsChanged
     | ObjectChecked
     | ListChecked

@@ -11,7 +11,7 @@ from agent.addresses import Family
 from agent.text import pluralize
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 
 class FindingKind(enum.Enum):
@@ -70,6 +70,34 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         family = self.family.value if self.family else ""
         parts = family, self.table, self.chain, f"[{self.kind.value}]"
         return " ".join(filter(None, parts))
+
+    @property
+    def message(self) -> str:
+        """The Service if there is one, the problem and the fix, on one line."""
+        text = f"{self.service}: {self.text}" if self.service else self.text
+        return f"{text} (should be: {self.expected})"
+
+
+def repeated_findings(
+    first: Iterable[Finding], second: Iterable[Finding], *, is_resampled: bool = False
+) -> tuple[Finding, ...]:
+    """Return the findings of a second check that the first one had too.
+
+    A deleted pod's route disappears before its endpoint does, so a missing route only counts as
+    repeated if it is missing for the same endpoint. With ``is_resampled``, the checks looked at
+    small samples that may have no endpoint in common, so any missing route counts.
+    """
+
+    def subjects(finding: Finding) -> list[object]:
+        names: Sequence[str] = (finding.text,)
+        if finding.endpoints and not is_resampled:
+            names = finding.endpoints
+        elif finding.kind in {FindingKind.ROUTE_MISSING, FindingKind.CLUSTER_IP_UNROUTABLE}:
+            names = ("",)  # the text quotes a sampled IP
+        return [(finding.kind, finding.family, finding.service, name) for name in names]
+
+    earlier = {subject for finding in first for subject in subjects(finding)}
+    return tuple(finding for finding in second if not earlier.isdisjoint(subjects(finding)))
 
 
 def missing_route(family: Family, endpoints: Sequence[str], example_route: str = "") -> Finding:

@@ -16,7 +16,7 @@ from agent.linux.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.linux.routes import egress_interfaces
 from agent.proxy.sync.events import CiliumFound, KernelChecked
 from agent.report.checks.affinity import check_affinity
-from agent.report.checks.findings import Finding, FindingKind
+from agent.report.checks.findings import Finding, FindingKind, repeated_findings
 from agent.report.checks.kernel_settings import (
     check_bridges,
     check_cluster_ips,
@@ -79,9 +79,9 @@ class KernelCheck:
         self._masquerade_all = masquerade_all
         self._pod_ranges = pod_ranges
         self._sysctls = sysctls
-        self._reported: dict[Family, dict[str, str]] = {family: {} for family in syncers}
+        self._reported: dict[Family, list[str]] = {family: [] for family in syncers}
         self._next_check_at = 0.0
-        self._previous_problems: set[object] = set()
+        self._previous: list[Finding] = []
         self._warned_families: set[Family] = set()
 
     def step(self) -> None:
@@ -92,9 +92,9 @@ class KernelCheck:
             self._check_all()
         except (KernelError, OSError) as error:  # usually a lack of file descriptors
             logs.get().warning("cannot check kernel settings, retrying", error=str(error))
-            failure = {f"kernel settings cannot be checked: {error}": _CHECK_REMEDY}
+            failure = f"kernel settings cannot be checked: {error} (should be: {_CHECK_REMEDY})"
             for family, problems in self._reported.items():
-                self._report(KernelChecked(family, problems | failure))
+                self._report(KernelChecked(family, [*problems, failure]))
             self._next_check_at = time.monotonic() + _RETRY_DELAY_SECONDS
 
     def _check_all(self) -> None:
@@ -103,24 +103,20 @@ class KernelCheck:
         if has_interface(CILIUM_INTERFACE):
             self._report(CiliumFound())
 
-        problems: set[object] = set()
+        findings: list[Finding] = []
         for family in self._syncers:
             self._warn_of_missing_pod_range(family)
-            findings = {identity(finding): finding for finding in self.check(family)}
-            problems |= findings.keys()
-            confirmed = [
-                finding for key, finding in findings.items() if key in self._previous_problems
-            ]
-            self._reported[family] = {_message(finding): finding.expected for finding in confirmed}
+            findings += self.check(family)
+
+        confirmed = repeated_findings(self._previous, findings, is_resampled=True)
+        for family in self._syncers:
+            self._reported[family] = [each.message for each in confirmed if each.family is family]
             self._report(KernelChecked(family, self._reported[family]))
 
-        delay = (
-            _CHECK_INTERVAL_SECONDS
-            if problems == self._previous_problems
-            else RECHECK_DELAY_SECONDS
-        )
+        is_settled = len(self._previous) == len(findings) == len(confirmed)
+        delay = _CHECK_INTERVAL_SECONDS if is_settled else RECHECK_DELAY_SECONDS
         self._next_check_at = time.monotonic() + delay
-        self._previous_problems = problems
+        self._previous = findings
 
     def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
         """Check once, sampling up to ``size`` IPs. Raises KernelError or OSError."""
@@ -195,17 +191,3 @@ def _sample_evenly(addresses: Iterable[str], size: int) -> set[str]:
     """Return up to ``size`` addresses, evenly spaced in string sort order."""
     ordered = sorted(addresses)
     return set(ordered[:: len(ordered) // size + 1])
-
-
-def _message(finding: Finding) -> str:
-    return f"{finding.service}: {finding.text}" if finding.service else finding.text
-
-
-def identity(finding: Finding) -> object:
-    """Return a key for recognizing the same problem in consecutive checks.
-
-    The key normally includes the problem's message. Routing problems are the exception: their
-    messages quote a sampled IP, which can differ between checks as Services change.
-    """
-    is_route = finding.kind in {FindingKind.ROUTE_MISSING, FindingKind.CLUSTER_IP_UNROUTABLE}
-    return finding.kind, finding.family, "" if is_route else _message(finding)

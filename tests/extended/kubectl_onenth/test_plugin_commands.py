@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from agent import __version__
 from agent.addresses import Family
 from agent.diagnostics.top.statistics import EndpointRow
-from agent.report.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
+from agent.failover.conditions import FailoverCondition
+from agent.report.agent_status import OtherNodes, QuarantinedService, UnprotectedNodes
 from agent.report.checks.findings import Finding, FindingKind
+from agent.report.conditions import ProxyCondition
 from tests.support.kubectl_onenth.exec_cluster import FakeNode, namespace_object
 from tests.support.kubectl_onenth.plugin import (
     agent_status,
@@ -28,6 +30,7 @@ from tests.support.kubectl_onenth.plugin import (
     web_objects,
     with_rules,
 )
+from tests.support.report.conditions import active
 
 if TYPE_CHECKING:
     from agent.diagnostics.top.statistics import Row
@@ -104,7 +107,8 @@ def test_verify_does_not_count_an_unchecked_node_as_healthy(cluster: ExecCluster
 
 
 def test_status_reports_an_oversized_service_as_not_quarantined(cluster: ExecCluster) -> None:
-    status = agent_status(synced_family(oversized={"shop/big": "too many ports"}))
+    oversized = active(ProxyCondition.SERVICES_OVERSIZED, "shop/big")
+    status = agent_status(synced_family(oversized={"shop/big": "too big"}), conditions=oversized)
     cluster.reset([FakeNode("node-1", printing(status))])
 
     (row,) = json.loads(kubectl_onenth(cluster, "status", "-o", "json").stdout)["nodes"]
@@ -123,6 +127,7 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
         synced_family(quarantined=quarantined),
         synced_family("IPv6", quarantined=quarantined),
         mode="nftables",
+        conditions=active(ProxyCondition.SERVICES_QUARANTINED, "shop/big"),
         Service=2,
         EndpointSlice=1,
     )
@@ -162,7 +167,8 @@ def test_status_names_ejected_and_unanswered_nodes(cluster: ExecCluster) -> None
     be healthy, so ``status`` lists it as a note rather than a problem.
     """
     others = OtherNodes(ejected=("dead",), unanswered=1, unanswered_names=("hidden",))
-    status = replace(agent_status(), state=AgentState.DEGRADED, other_nodes=others)
+    ejected = active(FailoverCondition.NODES_EJECTED, nodes="dead")
+    status = replace(agent_status(conditions=ejected), other_nodes=others)
     cluster.reset([FakeNode(name, printing(status)) for name in "ab"])
 
     output = kubectl_onenth(cluster, "status").stdout
@@ -183,12 +189,14 @@ def test_status_names_unprotected_nodes(cluster: ExecCluster) -> None:
 
 def test_status_succeeds_even_if_agents_report_problems(cluster: ExecCluster) -> None:
     """The exit code is 0, as with ``onenth status``. A problem that nodes share is listed once."""
-    status = agent_status(synced_family(failures=3))
+    status = agent_status(conditions=active(ProxyCondition.SYNC_FAILING, error="locked"))
     cluster.reset([FakeNode(name, printing(status)) for name in "ab"])
 
     result = kubectl_onenth(cluster, "status")
 
-    assert result.stdout.endswith("Problems\n  a, b: Syncs are failing: rules are out of date\n")
+    assert result.stdout.endswith(
+        "Problems\n  a, b: Syncs are failing: rules are out of date\n  a, b: locked\n"
+    )
     assert result.exit_code == 0
 
 
@@ -200,8 +208,8 @@ def test_a_pending_change_is_healthy(cluster: ExecCluster) -> None:
 
 
 def test_an_overdue_change_is_a_problem(cluster: ExecCluster) -> None:
-    """The plugin relies on the agent's ``overdue`` flag rather than on a threshold of its own."""
-    status = agent_status(synced_family(pending_seconds=3600, overdue=True))
+    """The plugin relies on the agent's condition rather than on a threshold of its own."""
+    status = agent_status(conditions=active(ProxyCondition.CHANGES_OVERDUE))
     cluster.reset([FakeNode("a", printing(status))])
 
     assert "  a: Changes have been pending for too long" in kubectl_onenth(cluster, "status").stdout

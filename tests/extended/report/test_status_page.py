@@ -20,6 +20,7 @@ from agent.report.http.responses import constant
 from agent.report.status_page import status_routes
 from tests.support import decoded as cluster
 from tests.support.report import chromium
+from tests.support.report.conditions import CONDITIONS, provoke
 from tests.support.report.reporting_harness import ReportingHarness
 
 if TYPE_CHECKING:
@@ -176,4 +177,21 @@ def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
 
 
 def test_the_page_names_local_services_if_pods_are_not_recognized(page: Page) -> None:
-    expect(page.locator("#problems")).to_contain_text("shop/local: IPv4 pods are not recognized")
+    expect(page.locator("#problems")).to_contain_text("shop/local: pods are not recognized")
+
+
+def test_the_page_shows_every_condition() -> None:
+    harness = ReportingHarness()
+    for condition in CONDITIONS:
+        provoke(harness, condition)
+    status = harness.status
+    routes = status_routes(lambda _: status) | {"/statusz/connections": constant('{"rows": []}')}
+    server = HttpServer("status", "127.0.0.1:0", routes)
+    server.start()
+    try:
+        with chromium.open_page(f"http://127.0.0.1:{server.port}/statusz") as page:
+            assert len({each.reason for each in status.conditions}) == len(CONDITIONS)
+            for each in status.conditions:
+                expect(page.locator("#problems")).to_contain_text(each.summary + each.details[0])
+    finally:
+        server.stop()

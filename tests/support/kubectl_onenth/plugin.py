@@ -17,7 +17,8 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import load_command
 from agent.diagnostics.top.statistics import EndpointRow, Row
-from agent.report.agent_status import FamilyStatus, Status, summarize
+from agent.report.agent_status import ActiveCondition, FamilyStatus, Status
+from agent.report.summary import summarize
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects, programs
@@ -102,13 +103,18 @@ def printing(result: object) -> RunCommand:
     return run
 
 
-def agent_status(*families: FamilyStatus, mode: str = "iptables", **pending: int) -> Status:
+def agent_status(
+    *families: FamilyStatus,
+    mode: str = "iptables",
+    conditions: Sequence[ActiveCondition] = (),
+    **pending: int,
+) -> Status:
     """Build an agent's status report, timestamped 12:05:00.
 
     ``families`` defaults to IPv4 only, last synced 12 seconds before that timestamp.
     """
     families = families or (synced_family(),)
-    summary = summarize(families)
+    summary = summarize(families, conditions)
     return Status(
         state=summary.state,
         summary=summary.text,
@@ -121,6 +127,7 @@ def agent_status(*families: FamilyStatus, mode: str = "iptables", **pending: int
         invalid_objects=(),
         events=(),
         event_counts={},
+        conditions=tuple(conditions),
     )
 
 

@@ -128,15 +128,12 @@ def test_endpoint_shared_by_several_services_is_counted_once() -> None:
     assert (len(harness.status.ejected), harness.metric("ejected_endpoints")) == (2, 1)
 
 
-def test_persistent_failure_is_reported_once() -> None:
+def test_status_and_metric_show_a_failure_until_it_ends() -> None:
     harness = Harness()
-    for _ in range(3):
-        harness.reporter.checked(FailoverChecked(Family.V4, error="no nft"))
+    harness.reporter.checked(FailoverChecked(Family.V4, error="no nft"))
     assert (harness.status.failover_error, harness.metric("available")) == ("no nft", 0)
     harness.reporter.checked(FailoverChecked(Family.V4))
     assert (harness.status.failover_error, harness.metric("available")) == ("", 1)
-    assert harness.logged() == ["failover unavailable", "failover available again"]
-    assert [event.reason for event in harness.events] == ["FailoverUnavailable"]
 
 
 def test_log_lines_are_rate_limited_but_metrics_count_everything() -> None:

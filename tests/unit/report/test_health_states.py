@@ -20,7 +20,8 @@ from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
-from agent.report.health import HealthCheckServer, HealthState, probe_routes
+from agent.report.health import HealthState, probe_routes
+from agent.report.health_check_server import HealthCheckServer
 from agent.report.http.http_server import HttpServer
 from agent.report.metrics import Metrics
 from tests.support.decoded import node

@@ -44,7 +44,7 @@ METRIC_TOPICS = {
     "Traffic": r"_accepted_packets",
     "Services and endpoints": r"_services$|_endpoints|_invalid_objects",
     "Sync progress and failures": r"_sync_proxy_rules_|_restore_",
-    "Drift and node problems": r"_audit_|_contested|_kernel_",
+    "Drift and node problems": r"_audit_|_contested|_kernel_|_condition$",
     "API server": r"_api_|_source_|^rest_client_",
     "Agent health and version": r"health|livez|readyz|_bind_|_info$",
 }

@@ -17,6 +17,7 @@ from agent.proxy.sync.events import DestinationsChanged
 from tests.support.clock import Clock
 from tests.support.decoded import endpoint_slice, key, service
 from tests.support.fakes.iptables_node import IptablesNode
+from tests.support.report.reporting_harness import ReportingHarness
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,6 +35,7 @@ class Harness:
         self.clock = Clock(1000.0)
         time = SimpleNamespace(monotonic=self.clock)
         monkeypatch.setattr("agent.proxy.conntrack.cleaner.time", time)
+        monkeypatch.setattr("agent.linux.worker.time", time)
         monkeypatch.setattr("agent.linux.conntrack.connections", self._connections)
         monkeypatch.setattr("agent.linux.conntrack.udp_flows", self._connections)
         monkeypatch.setattr("agent.linux.conntrack.delete", self._delete)
@@ -79,3 +81,19 @@ def test_failed_scans_lose_no_former_endpoint_for_ten_minutes(
     harness.cleaner.step()
 
     assert harness.deleted == deleted
+
+
+def test_failed_scans_are_a_condition_only_while_they_persist(monkeypatch):
+    harness, reporter = Harness(monkeypatch), ReportingHarness().reporter
+
+    def conditions_after(seconds):
+        harness.clock.now += seconds
+        harness.cleaner.step()
+        reporter.step([harness.cleaner])
+        return [(each.reason, *each.details) for each in reporter.status().conditions]
+
+    harness.is_readable = False
+    assert conditions_after(0) == conditions_after(9) == []
+    assert conditions_after(2) == [("ConntrackCleanupFailing", "no conntrack")]
+    harness.is_readable = True
+    assert conditions_after(1) == []

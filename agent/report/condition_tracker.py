@@ -1,0 +1,98 @@
+"""Keep the list of the conditions that hold, and log how it changes."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.addresses import Family
+from agent.conditions import all_conditions
+from agent.proxy.cluster.event_recorder import NodeEvent
+from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, ActiveCondition
+from agent.text import abbreviate_list
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterator, Mapping
+
+    from agent.conditions import Cases, Condition
+
+log = logs.get()
+
+#: A condition holds for the whole node (None), or for an IP family.
+_SCOPES = (None, *Family)
+
+
+class ConditionTracker:
+    """Holds the current cases of each condition. ``record`` is ``Journal.record``."""
+
+    def __init__(
+        self, record: Callable[..., None], create_event: Callable[[NodeEvent], None]
+    ) -> None:
+        self._record = record
+        self._create_event = create_event
+        self._cases: dict[tuple[Condition, Family | None], Cases] = {}
+
+    def set(self, condition: Condition, cases: Cases, family: Family | None = None) -> None:
+        """Replace a condition's cases. Log each new one, or that the last one has ended."""
+        declared = condition.value
+        scopes = _SCOPES if declared.is_shared else (family,)
+        known = {name for scope in scopes for name in self._cases.get((condition, scope), ())}
+        where = {"family": family.value} if family else {}
+
+        before = self._cases.pop((condition, family), None)
+        if cases:
+            self._cases[condition, family] = cases
+        elif before:
+            self._record(log.info, declared.resolved, **where, condition=declared.reason)
+
+        for name, case in cases.items():
+            if name in known:
+                continue
+            fields = {**({} if declared.is_shared else where), **case}
+            self._record(getattr(log, declared.level), declared.message, **_shortened(fields))
+            if declared.event:
+                reason, note = declared.event
+                note = _fill(note, {"message": declared.message, **fields})
+                self._create_event(NodeEvent(reason, "Sync", note))
+
+    def active(self, ignored: Container[Family]) -> Iterator[ActiveCondition]:
+        """Yield the conditions that hold, most urgent first.
+
+        Nothing degrades the agent in an ``ignored`` IP family, as it has no Services.
+        """
+        for condition in all_conditions():
+            for family in _SCOPES:
+                is_moot = family in ignored and condition.value.impact.degrades
+                if (cases := self._cases.get((condition, family))) and not is_moot:
+                    yield _describe(condition, cases, family.value if family else "")
+
+
+def _describe(condition: Condition, cases: Cases, family: str) -> ActiveCondition:
+    declared = condition.value
+    listed = [{"family": family, **case} for case in islice(cases.values(), MAX_LISTED)]
+    return ActiveCondition(
+        reason=declared.reason,
+        summary=_fill(declared.summary, listed[0]),
+        degrades=declared.impact.degrades,
+        family=family,
+        label=declared.label,
+        details=tuple(_fill(declared.detail, case) for case in listed),
+        digest=_fill(declared.digest, {**listed[0], "names": abbreviate_list(list(cases))}),
+    )
+
+
+def _shortened(fields: Mapping[str, object]) -> dict[str, object]:
+    """Truncate the errors, which can quote a whole transaction."""
+    return {
+        name: str(value)[:MAX_ERROR_CHARS] if name == "error" else value
+        for name, value in fields.items()
+    }
+
+
+def _fill(template: str, fields: Mapping[str, object]) -> str:
+    texts = {
+        name: ", ".join(value) if isinstance(value, list) else value
+        for name, value in _shortened(fields).items()
+    }
+    return template.format_map(texts)

@@ -1,0 +1,62 @@
+"""Report the API objects that are invalid or too large."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent.proxy.cluster.objects import Kind
+from agent.proxy.cluster.source import ObjectRejected
+from agent.proxy.sync import events
+from agent.report.conditions import ProxyCondition
+from agent.report.invalid_objects import InvalidObjects
+
+if TYPE_CHECKING:
+    from agent.proxy.state.store import Oversized
+    from agent.report.outputs import Outputs
+
+
+class ObjectReporter:
+    """Handles the results of validating objects. ``invalid`` holds those that have problems."""
+
+    def __init__(self, outputs: Outputs) -> None:
+        self.invalid = InvalidObjects(
+            lambda kind, number: outputs.metrics.invalid_objects.labels(kind.value).set(number)
+        )
+        self._out = outputs
+        self._oversized: Oversized = {}
+
+    def observe(self, event: events.SyncEvent) -> None:
+        """Report an event, or ignore it if it isn't the result of a validation."""
+        service_events = self._out.service_events
+        match event:
+            case ObjectRejected():
+                self.invalid.update(event.kind, event.key, [event.reason], "invalid object ignored")
+            case events.ObjectChecked(kind, key, problems):
+                texts = [problem.text for problem in problems]
+                self.invalid.update(kind, key, texts, "invalid part of object ignored")
+                if kind is Kind.SERVICE:
+                    service_events.set_problems(key, problems)
+                    service_events.check_recreated([key])
+            case events.ListChecked(kind, invalid):
+                self.invalid.keep(kind, invalid)
+                if kind is Kind.SERVICE:
+                    service_events.keep_problems(invalid)
+                    service_events.check_recreated(self._oversized)
+            case events.OversizedChanged(services):
+                self._oversized_changed(services)
+
+    def _oversized_changed(self, services: Oversized) -> None:
+        remedy = "split the Service"
+        self._oversized = services
+        self._out.service_events.set_oversized(
+            {key: f"{reason}; {remedy}" for key, (_, reason) in services.items()}
+        )
+        for family, status in self._out.statuses.items():
+            reasons = {key: why for key, (families, why) in services.items() if family in families}
+            status.set_oversized(reasons)
+            self._out.metrics.oversized_services.labels(family.value).set(len(reasons))
+            cases = {
+                str(key): {"service": str(key), "reason": reason, "remedy": remedy}
+                for key, reason in sorted(reasons.items())
+            }
+            self._out.conditions.set(ProxyCondition.SERVICES_OVERSIZED, cases, family)

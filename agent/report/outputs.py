@@ -1,0 +1,34 @@
+"""The places that the reporters write to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from agent.addresses import Family
+    from agent.proxy.cluster.event_recorder import NodeEvent
+    from agent.report.agent_status import FamilyStatus
+    from agent.report.condition_tracker import ConditionTracker
+    from agent.report.metrics import Metrics
+    from agent.report.service_events import ServiceEvents
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outputs:
+    """Shared by the parts of the ``Reporter``, whose lock guards it.
+
+    Attributes:
+        statuses: Each IP family's part of the status, which is updated in place.
+        record: ``Journal.record``.
+        create_event: Posts a Kubernetes Event about the node.
+    """
+
+    statuses: Mapping[Family, FamilyStatus]
+    conditions: ConditionTracker
+    metrics: Metrics
+    record: Callable[..., None]
+    create_event: Callable[[NodeEvent], None]
+    service_events: ServiceEvents

@@ -1,0 +1,42 @@
+"""Make any declared condition hold, with a made-up case."""
+
+from __future__ import annotations
+
+import re
+
+from agent.addresses import Family
+from agent.conditions import all_conditions
+from agent.failover.conditions import FailoverCondition
+from agent.proxy.cluster.source import ApiFailure
+from agent.proxy.sync.events import ConditionChecked, SyncRequested
+from agent.report.condition_tracker import ConditionTracker
+from agent.report.conditions import ProxyCondition
+
+CONDITIONS = all_conditions()
+assert {*ProxyCondition, *FailoverCondition} <= set(CONDITIONS)
+
+
+def example_case(condition):
+    """Return a value for each placeholder in the declaration, such as ``some error``."""
+    names = set(re.findall(r"{(\w+)}", repr(condition.value))) - {"family", "message", "names"}
+    return {name: f"some {name}" for name in names}
+
+
+def provoke(harness, condition):
+    """Make a condition hold in a ``ReportingHarness``."""
+    if condition is ProxyCondition.WATCH_FAILING:
+        harness.reporter.health.api_failure = lambda: ApiFailure(
+            is_denied=False, seconds=9, error="some error"
+        )
+    elif condition is ProxyCondition.CHANGES_OVERDUE:
+        harness.publish(SyncRequested(Family.V4, has_services=True))
+        harness.now += 3600
+    else:
+        harness.publish(ConditionChecked(condition, {"one": example_case(condition)}, Family.V4))
+
+
+def active(condition, name="", **fields):
+    """Return ``Status.conditions`` for an agent that has just this condition, with one case."""
+    tracker = ConditionTracker(lambda *_args, **_fields: None, lambda _event: None)
+    tracker.set(condition, {name: example_case(condition) | fields}, Family.V4)
+    return tuple(tracker.active(ignored=()))

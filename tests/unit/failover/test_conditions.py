@@ -1,0 +1,40 @@
+"""Test which conditions follow from failover's events."""
+
+from __future__ import annotations
+
+from agent.addresses import Family
+from agent.failover.conditions import conditions_after
+from agent.proxy.state.ejection import Ejection, NodeState
+from agent.proxy.sync.events import FailoverChecked, FailoverSetsChecked, NodesProbed
+from tests.support.report.reporting_harness import ReportingHarness
+
+
+def after(*events):
+    harness = ReportingHarness()
+    for event in events:
+        for condition in conditions_after(event):
+            harness.publish(condition)
+    return harness
+
+
+def test_an_error_that_both_ip_families_keep_having_is_reported_once():
+    failures = [FailoverChecked(family, "no nft") for family in Family] * 3
+
+    harness = after(*failures, FailoverChecked(Family.V4))
+
+    logged = [entry.event for entry in reversed(harness.status.events)]
+    assert logged == ["failover unavailable", "failover available again"]
+    assert [event.note for event in harness.notices] == ["Failover is unavailable: no nft"]
+    assert [each.family for each in harness.status.conditions] == ["IPv6"]
+
+
+def test_full_sets_are_named():
+    (condition,) = after(FailoverSetsChecked(Family.V4, ("a", "b"))).status.conditions
+
+    assert condition.details[0].startswith("a, b: use 'onenth top'")
+
+
+def test_the_summary_counts_ejected_nodes():
+    probed = NodesProbed({"a": NodeState.EJECTED, "b": NodeState.ANSWERING}, Ejection())
+
+    assert after(probed).status.summary == "1 node is unreachable and ejected"
