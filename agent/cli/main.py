@@ -100,7 +100,11 @@ class Commands(KubectlGroup):
             click.echo("Error: interrupted", err=True)
             sys.exit(130)
         except ModuleNotFoundError as error:
-            if error.name not in {"agent.diagnostics", "agent.diagnostics.testbed"}:
+            if error.name not in {
+                "agent.diagnostics",
+                "agent.diagnostics.testbed",
+                "agent.nftables",
+            }:
                 raise
             raise click.UsageError(
                 f"this command needs {error.name}, which is missing. Install a full build of onenth"

@@ -14,7 +14,7 @@ from agent.daemon.watchdog import Watchdog
 from agent.linux.ruleset import Ruleset
 from agent.linux.subprocess_runner import cpu_seconds_with_children
 from agent.migration.leftovers import list_leftovers
-from agent.modes import all_modes
+from agent.modes import installed_rules
 from agent.proxy.cluster.api_source import ApiSource, WatchSettings
 from agent.proxy.cluster.manifest_source import ManifestSource
 from agent.proxy.config.settings import address_policy, algorithm_policy
@@ -183,7 +183,9 @@ class Components:
             scheduler=SyncScheduler(periods, time.monotonic, cpu_seconds_with_children),
             triggers=PendingTriggerTimes(time.time()),
             takeover=Takeover(list_leftovers(config, family, runner)),
-            find_abandoned=functools.partial(find_abandoned, all_modes(config, runner), family),
+            find_abandoned=functools.partial(
+                find_abandoned, installed_rules(config, runner), family
+            ),
             # iptables-legacy keeps no count of changes.
             foreign_commits=(
                 (lambda: None) if mode.backend() == "legacy" else self._ruleset.by_others

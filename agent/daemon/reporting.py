@@ -14,7 +14,7 @@ from agent.daemon import preflight
 from agent.linux import agent_socket
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
-from agent.modes import all_modes
+from agent.modes import installed_rules
 from agent.proxy.cluster.event_recorder import EventRecorder
 from agent.report.agent_status import status_address
 from agent.report.audit_report import AgentReport, FamilyAudit
@@ -127,7 +127,7 @@ class Reporting:
 
     def _make_health(self, watchdog: Watchdog) -> HealthState:
         config, families = self._config, self._node.families
-        modes = all_modes(config, SubprocessRunner())
+        modes = installed_rules(config, SubprocessRunner())
         health = HealthState(
             health_timeout(config),
             families,

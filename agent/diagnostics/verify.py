@@ -17,7 +17,7 @@ from agent.linux.agent_socket import ask_agent
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_leftovers
-from agent.modes import all_modes
+from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.report.audit_report import AgentReport
 from agent.report.checks.findings import Finding, FindingKind
@@ -286,8 +286,8 @@ def _leftovers(family: Family, mode: str, backend: str) -> Iterator[Finding]:
 
 
 def _open_loopback() -> Iterator[Finding]:
-    modes = all_modes(default_config(), SubprocessRunner())
-    if routes_localnet() and not any(mode.has_loopback_guard() for mode in modes):
+    modes = installed_rules(default_config(), SubprocessRunner())
+    if routes_localnet() and not any(rules.has_loopback_guard() for rules in modes):
         yield Finding(
             kind=FindingKind.LOOPBACK_OPEN,
             family=Family.V4,

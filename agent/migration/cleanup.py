@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent import modes as registry
 from agent.addresses import Family
 from agent.errors import PrivilegeError, ToolMissingError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.leftovers import list_own_table, list_unused, unused_proxies
+from agent.modes import all_modes, installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult
@@ -16,6 +16,7 @@ from agent.proxy.sync.takeover import CleanupResult
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from agent.proxy.installed_rules import InstalledRules
     from agent.proxy.mode import ProxyMode
 
 
@@ -34,12 +35,11 @@ def clean(
     """
     config = default_config()
     runner = SubprocessRunner()
-    modes = registry.all_modes(config, runner)
-    _require_any_programs(modes)
+    _require_any_programs(all_modes(config, runner))
 
     results: list[CleanupResult] = []
     if not only_leftovers:
-        results += _clean_modes(modes, backend, dry_run=dry_run)
+        results += _clean_modes(installed_rules(config, runner), backend, dry_run=dry_run)
     if backend is None:
         proxies = unused_proxies(config, runner) if only_leftovers else {Proxy.KUBE_PROXY}
         for family in Family:
@@ -55,7 +55,7 @@ def clean(
 
 
 def _clean_modes(
-    modes: Sequence[ProxyMode], backend: str | None, *, dry_run: bool
+    modes: Sequence[InstalledRules], backend: str | None, *, dry_run: bool
 ) -> list[CleanupResult]:
     """Remove each mode's rules. Raise PrivilegeError only if nothing at all can be cleaned.
 
@@ -63,18 +63,18 @@ def _clean_modes(
     """
     results: list[CleanupResult] = []
     denials = []
-    for mode in modes:
+    for rules in modes:
         try:
-            results += mode.cleanup(backend=backend, dry_run=dry_run)
+            results += rules.cleanup(backend=backend, dry_run=dry_run)
         except PrivilegeError as error:
             denials.append(error)
-            results.append(CleanupResult(mode.name, problems=(str(error),)))
+            results.append(CleanupResult(rules.mode, problems=(str(error),)))
     if denials and (backend or len(denials) == len(modes)):
         raise denials[0]
     return results
 
 
-def _require_any_programs(modes: Sequence[ProxyMode]) -> None:
+def _require_any_programs(modes: Iterable[ProxyMode]) -> None:
     """Raise ToolMissingError if neither iptables nor nft is installed."""
     errors = []
     for mode in modes:
@@ -82,8 +82,9 @@ def _require_any_programs(modes: Sequence[ProxyMode]) -> None:
             mode.require_programs()
         except ToolMissingError as error:
             errors.append(error)
-    if len(errors) == len(modes):
-        raise errors[0]
+        else:
+            return
+    raise errors[0]
 
 
 def merge_results(results: Iterable[CleanupResult]) -> list[CleanupResult]:

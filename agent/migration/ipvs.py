@@ -35,24 +35,13 @@ from agent.linux.netlink import FAMILIES
 from agent.linux.pyroute2_query import query
 from agent.linux.sysctl import NODE_PORTS
 from agent.migration.ipvs_addresses import reasons_to_keep
+from agent.proxy.ipvs_sets import ipvs_set_names
 from agent.proxy.sync.takeover import Leftover
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
 _CONNECTIONS = Path("/proc/thread-self/net/ip_vs_conn")
-#: The name of each of kube-proxy's IP sets starts with ``KUBE-`` (``KUBE-6-`` for IPv6), followed
-#: by one of these. Matching on ``KUBE-`` alone would also catch kube-router's sets, such as
-#: ``KUBE-SRC-*``.
-_SET_PREFIXES = (
-    "LOOP-BACK",
-    "CLUSTER-IP",
-    "EXTERNAL-IP",
-    "LOAD-BALANCER",
-    "NODE-PORT",
-    "HEALTH-CHECK",
-    "IPVS-IPS",
-)
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 
@@ -73,7 +62,7 @@ def interface_leftovers(family: Family, *, keep_connections: bool) -> Iterator[L
 
 def set_leftovers(family: Family) -> Iterator[Leftover]:
     """Yield a ``Leftover`` for each IP set. Raises KernelError if they can't be listed."""
-    for name in set_names(family):
+    for name in ipvs_set_names(family):
         yield Leftover(f"IP set {name}", partial(_destroy_set, name))
 
 
@@ -106,13 +95,6 @@ def _require_no_dependency() -> None:
             " Fix this before the next reboot, which removes the interface. To remove it now"
             f" anyway, run 'ip link delete {IPVS_INTERFACE}'"
         )
-
-
-def set_names(family: Family) -> list[str]:
-    """Return the names of kube-proxy's IP sets. Raises KernelError if they can't be listed."""
-    prefix = "KUBE-" if family is Family.V4 else "KUBE-6-"
-    prefixes = tuple(prefix + suffix for suffix in _SET_PREFIXES)
-    return [name for name in ip_sets.names() if name.startswith(prefixes)]
 
 
 def _destroy_set(name: str) -> None:

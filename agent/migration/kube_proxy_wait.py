@@ -21,6 +21,7 @@ from agent.linux.agent_socket import agent_is_running
 from agent.linux.local_http import LocalHttpError
 from agent.linux.nftables_netlink import has_table
 from agent.migration.kube_proxy_status import DEFAULT_METRICS_PORT, read_kube_proxy_mode
+from agent.proxy.state.model import FAILOVER_TABLE, NFTABLES_MODE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,7 +33,7 @@ _ABSENCE_SECONDS = 60.0
 _POLL_INTERVAL_SECONDS = 1.0
 #: The tables that go stale without an agent. The others don't show that an agent has served the
 #: node: ``onenth-loopback`` survives a cleanup, and probes create ``onenth-trace`` on any node.
-_AGENT_TABLES = ("onenth", "onenth-failover")
+_AGENT_TABLES = (NFTABLES_MODE_TABLE, FAILOVER_TABLE)
 
 
 def belongs_to_kube_proxy(config: Config) -> bool:

@@ -15,12 +15,12 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from agent import modes as registry
 from agent.addresses import Family
 from agent.linux import nftables_netlink
 from agent.linux.agent_socket import kube_proxy_is_running
 from agent.migration import ipvs
 from agent.migration.kube_proxy_mode import detect_kube_proxy
+from agent.modes import installed_rules
 from agent.proxy.state.model import Proxy
 from agent.proxy.sync.takeover import Leftover, LeftoverList
 
@@ -36,13 +36,13 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
 
     When these leftovers are removed, IPVS virtual servers that still have connections are kept.
     """
-    modes = registry.all_modes(config, runner)
+    modes = installed_rules(config, runner)
 
     def read() -> Iterator[Leftover]:
         yield from ipvs.interface_leftovers(family, keep_connections=True)
-        for mode in modes:
-            keeps_own = mode.name == config.mode
-            yield from mode.leftovers(family, {Proxy.KUBE_PROXY} if keeps_own else set(Proxy))
+        for rules in modes:
+            keeps_own = rules.mode == config.mode
+            yield from rules.leftovers(family, {Proxy.KUBE_PROXY} if keeps_own else set(Proxy))
         yield from ipvs.set_leftovers(family)
 
     return LeftoverList(read)
@@ -55,12 +55,12 @@ def list_unused(
 
     Unlike with ``list_leftovers``, removal doesn't wait for IPVS connections to finish.
     """
-    modes = registry.all_modes(config, runner)
+    modes = installed_rules(config, runner)
 
     def read() -> Iterator[Leftover]:
         yield from ipvs.interface_leftovers(family, keep_connections=False)
-        for mode in modes:
-            yield from mode.leftovers(family, proxies)
+        for rules in modes:
+            yield from rules.leftovers(family, proxies)
         yield from ipvs.set_leftovers(family)
 
     return LeftoverList(read)
@@ -94,9 +94,9 @@ def unused_proxies(config: Config, runner: Runner) -> set[Proxy]:
     """
     kube_proxy = detect_kube_proxy()
     modes = {
-        proxy: mode.name
-        for mode in registry.all_modes(config, runner)
-        for proxy in mode.proxies(tuple(Family))
+        proxy: rules.mode
+        for rules in installed_rules(config, runner)
+        for proxy in rules.proxies(tuple(Family))
     }
 
     # If kube-proxy is running, we assume that it has replaced onenth, and rank onenth's rules last.

@@ -14,7 +14,6 @@ import functools
 import time
 from typing import TYPE_CHECKING
 
-from agent import modes as registry
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, PrivilegeError
 from agent.linux import conntrack, sysctl
@@ -24,6 +23,7 @@ from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.cleanup import merge_results
 from agent.migration.kube_proxy_status import KubeProxyMode, read_kube_proxy_status
 from agent.migration.leftovers import list_own_table
+from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
@@ -32,7 +32,7 @@ from agent.text import batched, pluralize
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from agent.proxy.mode import ProxyMode
+    from agent.proxy.installed_rules import InstalledRules
 
 _POLL_INTERVAL_SECONDS = 0.5
 
@@ -83,9 +83,9 @@ def _require_kube_proxy(metrics_port: int) -> str:
     # them before it stopped. If kube-proxy is in iptables or IPVS mode, settle for rules that
     # either proxy could have written (Proxy.EITHER), since both use a KUBE-SERVICES chain.
     expected_owner = Proxy.KUBE_PROXY if status.mode == KubeProxyMode.NFTABLES else Proxy.EITHER
-    modes = registry.all_modes(default_config(), SubprocessRunner())
+    modes = installed_rules(default_config(), SubprocessRunner())
     for family in Family:
-        owners = {owner for mode in modes for owner in _rule_owners(mode, family)}
+        owners = {owner for rules in modes for owner in _rule_owners(rules, family)}
         if family in status.synced and expected_owner in owners:
             continue
         # kube-proxy skips IPv6 on a node that has it turned off, even in a dual-stack cluster.
@@ -93,21 +93,21 @@ def _require_kube_proxy(metrics_port: int) -> str:
             continue
         # Only wait for a family that has Services. In a single-stack cluster, kube-proxy may never
         # sync the unused family.
-        if owners and any(mode.installed_services(family).destinations for mode in modes):
+        if owners and any(rules.installed_services(family).destinations for rules in modes):
             raise KubeProxyNotReadyError(f"kube-proxy has not written its {family.value} rules")
     return status.mode
 
 
-def _rule_owners(mode: ProxyMode, family: Family) -> set[Proxy]:
+def _rule_owners(rules: InstalledRules, family: Family) -> set[Proxy]:
     """Return the proxies that have rules in a mode, assuming that unreadable iptables rules exist.
 
     An agent that couldn't read iptables-legacy can't have deleted kube-proxy's rules there either,
     so kube-proxy's metrics are proof enough.
     """
     try:
-        return mode.proxies([family])
+        return rules.proxies([family])
     except PrivilegeError:
-        if mode.name != KubeProxyMode.IPTABLES:
+        if rules.mode != KubeProxyMode.IPTABLES:
             raise
         return {Proxy.EITHER}
 
@@ -120,21 +120,23 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
             only onenth's nftables tables are removed.
         dry_run: Change nothing.
     """
-    modes = registry.all_modes(default_config(), SubprocessRunner())
+    modes = installed_rules(default_config(), SubprocessRunner())
     # Both proxies use the same iptables chains (Proxy.EITHER). Remove them only if kube-proxy is in
     # nftables mode, because kube-proxy needs these chains in iptables and IPVS modes.
     uses_nftables = kube_proxy_mode == KubeProxyMode.NFTABLES
     owners = {Proxy.ONENTH, Proxy.EITHER} if uses_nftables else {Proxy.ONENTH}
     results = []
     for family in Family:
-        lists = [LeftoverList(functools.partial(mode.leftovers, family, owners)) for mode in modes]
+        lists = [
+            LeftoverList(functools.partial(rules.leftovers, family, owners)) for rules in modes
+        ]
         lists.append(list_own_table(family, FAILOVER_TABLE))
         lists.append(list_own_table(family, TRACE_TABLE))
         results += [leftovers.clean(family.value, dry_run=dry_run) for leftovers in lists]
 
     # Delete stale UDP conntrack entries last. Finding them means reading the rules, which can be
     # slow on large nodes and would delay the removals above.
-    same_mode = next((mode for mode in modes if mode.name == kube_proxy_mode), None)
+    same_mode = next((rules for rules in modes if rules.mode == kube_proxy_mode), None)
     if same_mode and not dry_run and any(result.items for result in results):
         results += _delete_stale_udp_flows(same_mode)
     if kube_proxy_mode in {KubeProxyMode.IPTABLES, KubeProxyMode.IPVS}:
@@ -142,14 +144,14 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
     return merge_results(results)
 
 
-def _check_single_backend(family: Family, modes: Sequence[ProxyMode]) -> CleanupResult:
+def _check_single_backend(family: Family, modes: Sequence[InstalledRules]) -> CleanupResult:
     """Report a problem if both iptables backends (legacy and nft) have Service rules.
 
     This happens if kube-proxy chose a different backend than onenth, and so didn't overwrite
     onenth's chains. We leave the fix to the user: there is no telling whose rules are whose, and
     removing the wrong ones would break every Service.
     """
-    rule_sets = [rules for mode in modes for rules in mode.leftovers(family, {Proxy.EITHER})]
+    rule_sets = [item for rules in modes for item in rules.leftovers(family, {Proxy.EITHER})]
     if len(rule_sets) <= 1:
         return CleanupResult(family.value)
     problem = (
@@ -159,7 +161,7 @@ def _check_single_backend(family: Family, modes: Sequence[ProxyMode]) -> Cleanup
     return CleanupResult(family.value, problems=(problem,))
 
 
-def _delete_stale_udp_flows(mode: ProxyMode) -> list[CleanupResult]:
+def _delete_stale_udp_flows(rules: InstalledRules) -> list[CleanupResult]:
     """Delete the UDP conntrack entries that still send Service traffic to former endpoints.
 
     kube-proxy deleted such entries when it synced. But onenth's stale rules were still in place, so
@@ -167,14 +169,14 @@ def _delete_stale_udp_flows(mode: ProxyMode) -> list[CleanupResult]:
     keeps sending.
     """
     try:
-        return [_delete_flows_to_unknown_endpoints(mode, family) for family in Family]
+        return [_delete_flows_to_unknown_endpoints(rules, family) for family in Family]
     except KernelError as error:
         problem = f"cannot delete stale UDP flows: {error}. Restart kube-proxy to delete them"
         return [CleanupResult("conntrack", problems=(problem,))]
 
 
-def _delete_flows_to_unknown_endpoints(mode: ProxyMode, family: Family) -> CleanupResult:
-    installed = mode.installed_services(family)
+def _delete_flows_to_unknown_endpoints(rules: InstalledRules, family: Family) -> CleanupResult:
+    installed = rules.installed_services(family)
     destinations = installed.udp_destinations
     endpoint_ips = installed.endpoint_ips(destinations)
 

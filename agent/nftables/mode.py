@@ -8,62 +8,30 @@ marker for Calico (see ``kernel.calico``).
 from __future__ import annotations
 
 import functools
-import re
 import time
 from typing import TYPE_CHECKING
 
-from agent.addresses import Family, canonical_addresses
-from agent.errors import LeftoverError, ToolMissingError
-from agent.linux import nftables_netlink
 from agent.linux.nft.runner import NftRunner, find_program, is_installed
-from agent.linux.nftables_netlink import active_table_handle, has_table, read_counter
-from agent.linux.sysctl import routes_localnet
+from agent.linux.nftables_netlink import read_counter
 from agent.nftables.kernel import calico, program
 from agent.nftables.kernel.guard_table import write_guard_table
 from agent.nftables.rules.chains import (
-    CLUSTER_IPS,
-    GUARD_TABLE,
-    KUBE_PROXY_TABLE,
-    NODE_PORTS,
-    SERVICES,
     TABLE,
-    UNAVAILABLE_NODE_PORTS,
-    UNAVAILABLE_SERVICES,
-    loopback_guard,
 )
 from agent.nftables.rules.table_content import DesiredTable
 from agent.nftables.sync.syncer import NftablesSyncer
-from agent.proxy.mode import Capabilities, InstalledServices
-from agent.proxy.state.model import COUNTER_INVALID, Proxy
-from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
+from agent.proxy.state.model import COUNTER_INVALID
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
+    from agent.addresses import Family
     from agent.linux.ruleset import Ruleset
     from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
+    from agent.proxy.mode import Capabilities
     from agent.proxy.state.model import NodeConfig
     from agent.proxy.state.node import KernelFacts
     from agent.proxy.sync.family_syncer import Measure
-
-#: The proxy that writes each table.
-_PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
-#: Each table's verdict maps whose keys are the Services' addresses, with and without endpoints.
-_VERDICT_MAPS = {
-    TABLE: (SERVICES, NODE_PORTS, UNAVAILABLE_SERVICES, UNAVAILABLE_NODE_PORTS),
-    KUBE_PROXY_TABLE: (
-        "service-ips",
-        "service-nodeports",
-        "no-endpoint-services",
-        "no-endpoint-nodeports",
-    ),
-}
-#: Matches a verdict map key in nft output: ``10.96.0.1 . tcp . 443``, or ``tcp . 30080`` for a node
-#: port. Captures the IP (if any), the protocol and the port.
-_DESTINATION = re.compile(r"(?:([\da-f.:]+) \. )?\b(tcp|udp|sctp) \. (\d+)")
-#: An endpoint in a DNAT statement (``to IP:PORT``) or in a map value (``: IP . PORT``).
-_ENDPOINT_IP = re.compile(r" (?:to|:) \[?([\da-f.:]+)\]?(?::| \. )\d+")
 
 
 class NftablesMode:
@@ -77,7 +45,7 @@ class NftablesMode:
     sync_cpu_factor = 5  # a sync is cheap in a cluster of any size, so favor latency
     uses_service_cidrs = True
 
-    def __init__(self, _config: Config, runner: Runner) -> None:
+    def __init__(self, runner: Runner) -> None:
         self._runner = runner
 
     def require_programs(self) -> None:
@@ -100,14 +68,6 @@ class NftablesMode:
         """Write the table that drops packets from other hosts to 127.0.0.0/8."""
         write_guard_table(self._runner)
 
-    def has_loopback_guard(self) -> bool:
-        """Return whether that table or the main one is active and has the guard's chains."""
-        return any(
-            nftables_netlink.has_active_rules(Family.V4, table)
-            and loopback_guard().keys() <= nftables_netlink.rule_counts(Family.V4, table).keys()
-            for table in (GUARD_TABLE, TABLE)
-        )
-
     def kernel_facts(self, _family: Family, facts: KernelFacts) -> KernelFacts:
         """Return ``facts`` unchanged, as this mode's rules use no optional kernel features."""
         return facts
@@ -127,94 +87,3 @@ class NftablesMode:
     def packet_counters(self, families: Sequence[Family]) -> dict[str, Callable[[], float | None]]:
         """Return a reader for this mode's only counter: packets that conntrack deems invalid."""
         return {COUNTER_INVALID: functools.partial(read_counter, families, TABLE, COUNTER_INVALID)}
-
-    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
-        """Return which of onenth and kube-proxy have a table in any of ``families``.
-
-        A ``kube-proxy`` table doesn't count if it is only onenth's stub for Calico. A dormant
-        (disabled) ``onenth`` table doesn't count either.
-        """
-        proxies = set()
-        if any(active_table_handle(family, TABLE) is not None for family in families):
-            proxies.add(Proxy.ONENTH)
-        if any(map(calico.has_kube_proxy_table, families)):
-            proxies.add(Proxy.KUBE_PROXY)
-        return proxies
-
-    def has_services(self, family: Family) -> bool:
-        """Return whether onenth's or kube-proxy's table is active and lists a cluster IP."""
-        return any(
-            nftables_netlink.has_active_rules(family, table)
-            and nftables_netlink.set_keys(family, table, CLUSTER_IPS, limit=1)
-            for table in _PROXIES
-        )
-
-    def installed_services(self, family: Family) -> InstalledServices:
-        """Read the Services from the verdict maps of onenth's and kube-proxy's tables."""
-        maps = "".join(
-            NftRunner(self._runner).output("list", "map", family.nft_name, table, name)
-            for table, names in _VERDICT_MAPS.items()
-            if has_table(family, table)
-            for name in names
-            if nftables_netlink.set_keys(family, table, name, limit=1)
-        )
-        keys = _DESTINATION.findall(canonical_addresses(maps))
-        return InstalledServices(
-            {(protocol, ip, int(port)) for ip, protocol, port in keys},
-            lambda _destinations: self._endpoint_ips(family),
-        )
-
-    def _endpoint_ips(self, family: Family) -> set[str]:
-        """Return the IPs of all endpoints, which can be in any map or chain of either table."""
-        tables = (program.list_table(family, self._runner, name) for name in _PROXIES)
-        return set(_ENDPOINT_IP.findall(canonical_addresses("".join(tables))))
-
-    def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
-        """Yield the existing tables of ``proxies``, treating the Calico marker as onenth's."""
-        owners = dict(_PROXIES)
-        if calico.is_marker(family):
-            owners[KUBE_PROXY_TABLE] = Proxy.ONENTH
-        for name, proxy in owners.items():
-            if proxy in proxies and has_table(family, name):
-                remove = functools.partial(self._delete_table, family, name)
-                yield Leftover(f"nftables table {family.nft_name} {name}", remove)
-
-    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[CleanupResult]:
-        """Delete onenth's tables, and return one result per IP family.
-
-        The guard table is kept while ``route_localnet`` is enabled. Setting ``backend`` asks to
-        clean up only one iptables backend (``legacy`` or ``nft``), so in that case this method does
-        nothing and returns an empty list.
-        """
-        if backend is not None:
-            return []
-        results = []
-        for family in Family:
-            tables = LeftoverList(functools.partial(self._removable_tables, family))
-            removed = tables.clean(family.value, dry_run=dry_run)
-
-            # With route_localnet on, ``_delete_table`` replaces the main IPv4 table with the guard
-            # table. A dry run skips that step, but must still report the guard table as kept.
-            writes_guard = dry_run and family is Family.V4 and has_table(family, TABLE)
-            has_guard = writes_guard or has_table(family, GUARD_TABLE)
-            if not removed.problems and has_guard and routes_localnet():
-                removed = removed._replace(kept_guard=f"nftables table ip {GUARD_TABLE}")
-            results.append(removed)
-        return results
-
-    def _removable_tables(self, family: Family) -> Iterator[Leftover]:
-        yield from self.leftovers(family, {Proxy.ONENTH})
-        if has_table(family, GUARD_TABLE) and not routes_localnet():
-            remove = functools.partial(self._delete_table, family, GUARD_TABLE)
-            yield Leftover(f"nftables table ip {GUARD_TABLE}", remove)
-
-    def _delete_table(self, family: Family, name: str) -> None:
-        """Delete a table, first writing the guard table if 127.0.0.0/8 would be left exposed."""
-        if name == KUBE_PROXY_TABLE and calico.needs_marker(family):
-            calico.warn_of_deletion(family)
-        if (family, name) == (Family.V4, TABLE) and routes_localnet():
-            try:
-                write_guard_table(self._runner)
-            except ToolMissingError as error:
-                raise LeftoverError(f"cannot delete table ip {TABLE}: {error}") from error
-        nftables_netlink.delete_table(family, name)

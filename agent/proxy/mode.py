@@ -1,7 +1,7 @@
-"""The interface that each proxy mode (iptables or nftables) implements.
+"""The interface for running the agent in a proxy mode (iptables or nftables).
 
-``ProxyMode`` is what the daemon, ``onenth init`` and ``onenth cleanup`` need. The tests in
-``tests/extended/proxy/contract`` check it for every mode in ``agent.modes``.
+Each mode also implements ``agent.proxy.installed_rules``. The tests in
+``tests/extended/kernel/proxy/contract`` check both interfaces for every mode in ``agent.modes``.
 """
 
 from __future__ import annotations
@@ -9,15 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
-    from agent.addresses import Family, SocketAddress
+    from agent.addresses import Family
     from agent.linux.ruleset import Ruleset
     from agent.linux.subprocess_runner import Runner
-    from agent.proxy.state.model import NodeConfig, Proxy
+    from agent.proxy.state.model import NodeConfig
     from agent.proxy.state.node import KernelFacts
     from agent.proxy.sync.family_syncer import FamilySyncer, Measure
-    from agent.proxy.sync.takeover import CleanupResult, Leftover
 
 
 class Capabilities(NamedTuple):
@@ -34,31 +33,8 @@ class Capabilities(NamedTuple):
     missing: Mapping[Family, str]
 
 
-class InstalledServices(NamedTuple):
-    """The Services that have rules in the kernel.
-
-    Attributes:
-        destinations: Each address as ``(protocol, IP, port)``. The IP is "" for a node port.
-        endpoint_ips: Returns at least the endpoint IPs of the given destinations. It reads more
-            rules, so it can be slow, and can raise KernelError.
-    """
-
-    destinations: set[SocketAddress]
-    endpoint_ips: Callable[[Collection[SocketAddress]], set[str]]
-
-    @property
-    def udp_destinations(self) -> set[SocketAddress]:
-        """The destinations whose flows can outlive their rules for good."""
-        return {address for address in self.destinations if address[0] == "udp"}
-
-
 class ProxyMode(Protocol):
-    """One way to implement Services in the kernel. Constructing a mode performs no I/O.
-
-    ``leftovers``, ``has_services`` and ``installed_services`` must work even if ``probe`` was never
-    called or the mode's binaries aren't installed. The daemon calls those methods on every mode,
-    but calls ``probe`` only on the mode that it is configured to use.
-    """
+    """One way to implement Services in the kernel. Constructing a mode performs no I/O."""
 
     @property
     def name(self) -> str:
@@ -108,9 +84,6 @@ class ProxyMode(Protocol):
         ``probe`` hasn't been called.
         """
 
-    def has_loopback_guard(self) -> bool:
-        """Return whether that rule is in the kernel. Raises KernelError on failure."""
-
     def kernel_facts(self, family: Family, facts: KernelFacts, /) -> KernelFacts:
         """Return ``facts`` updated with the optional kernel features that the rules can use now.
 
@@ -132,50 +105,4 @@ class ProxyMode(Protocol):
         """Map the name of each packet counter in the mode's rules to a function that reads it.
 
         The function returns the total packet count for ``families``, or None if it can't be read.
-        """
-
-    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
-        """Return which proxies (onenth, kube-proxy) have active rules in this mode.
-
-        In iptables mode, the two proxies write the same chains and can't be told apart, so active
-        rules are reported as ``Proxy.EITHER``.
-
-        Raises:
-            HostError: A privilege is missing.
-        """
-
-    def has_services(self, family: Family) -> bool:
-        """Return whether onenth or kube-proxy has active rules for at least one Service.
-
-        Unlike ``proxies`` and ``installed_services``, this is quick even with many Services.
-
-        Raises KernelError if the rules can't be read.
-        """
-
-    def installed_services(self, family: Family) -> InstalledServices:
-        """Read the Services in onenth's or kube-proxy's rules, including those without endpoints.
-
-        Raises KernelError if the rules can't be read.
-        """
-
-    def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:
-        """Return the chains, tables and other state that the given proxies created in this mode.
-
-        The agent removes these when it takes over from kube-proxy or from another mode. The items
-        are in the order in which they must be removed.
-
-        Raises:
-            KernelError: The kernel's state can't be read.
-        """
-
-    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[CleanupResult]:
-        """Remove the rules that onenth writes in this mode, and report what was removed.
-
-        Args:
-            backend: Limits the cleanup to one iptables backend, in which case nftables mode does
-                nothing. None means no restriction.
-            dry_run: Only report what would be removed.
-
-        Raises:
-            HostError: A privilege is missing.
         """

@@ -15,7 +15,8 @@ from __future__ import annotations
 from agent import logs
 from agent.addresses import Family
 from agent.linux.nftables_netlink import chain_names, has_table
-from agent.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE
+from agent.nftables.rules.chains import CALICO_MARKER
+from agent.proxy.state.model import KUBE_PROXY_TABLE
 
 _CALICO_TABLE = "calico"
 _REMEDY = "set nftablesMode to Enabled in Calico's FelixConfiguration"

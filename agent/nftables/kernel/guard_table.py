@@ -14,7 +14,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.linux.nft.runner import NftRunner
-from agent.nftables.rules.chains import GUARD_TABLE, loopback_guard
+from agent.nftables.rules.chains import loopback_guard
+from agent.proxy.state.model import GUARD_TABLE
 
 if TYPE_CHECKING:
     from agent.linux.subprocess_runner import Runner

@@ -33,16 +33,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.addresses import PROTOCOL_NUMBERS, Family
 from agent.linux.nft.chain import NftChain
 from agent.proxy.state.limits import MAX_SERVICE_ENDPOINTS
-from agent.proxy.state.model import COUNTER_INVALID, Algorithm, DetectLocal
+from agent.proxy.state.model import COUNTER_INVALID, NFTABLES_MODE_TABLE, Algorithm, DetectLocal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.proxy.state.model import NodeConfig, ServicePort
 
-TABLE = "onenth"
-#: The table of kube-proxy's nftables mode.
-KUBE_PROXY_TABLE = "kube-proxy"
+TABLE = NFTABLES_MODE_TABLE
 #: An empty, unhooked chain that onenth keeps in kube-proxy's table, because Calico auto-detects
 #: nftables by looking for a chain there (see ``agent.nftables.kernel.calico``).
 CALICO_MARKER = "onenth-marker-for-calico"
@@ -64,9 +62,6 @@ NODE_PORT_IPS = "node-port-ips"
 HAIRPIN = "hairpin"
 #: Chain that drops packets arriving from the network with a loopback source or destination IP.
 LOOPBACK_GUARD = "loopback-guard"
-#: Table with only the loopback guard. It protects the node while route_localnet is on but the
-#: ``onenth`` table doesn't exist, such as after ``onenth cleanup``.
-GUARD_TABLE = "onenth-loopback"
 
 #: Set with the ``port_number`` of each Service port whose affinity set has recently refused a
 #: client. It exists while any Service has session affinity.

@@ -14,10 +14,11 @@ import functools
 from typing import TYPE_CHECKING
 
 from agent.errors import RestoreErrorKind
-from agent.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE, base_chains
+from agent.nftables.rules.chains import CALICO_MARKER, TABLE, base_chains
 from agent.nftables.rules.table_content import Commands, TableContent, probe_commands
 from agent.nftables.sync.audit import Audit
 from agent.nftables.sync.steps import StepPlanner, listed_content, nft_step, skeleton
+from agent.proxy.state.model import KUBE_PROXY_TABLE
 from agent.proxy.sync.family_syncer import FamilySyncer, Measure, RuleStatistics, SyncResult
 from agent.proxy.sync.transactions import Step, TransactionWriter
 

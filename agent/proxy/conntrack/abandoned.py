@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.addresses import Family, SocketAddress
-    from agent.proxy.mode import ProxyMode
+    from agent.proxy.installed_rules import InstalledRules
 
 
 def find_abandoned(
-    modes: Iterable[ProxyMode], family: Family, wanted: AbstractSet[SocketAddress]
+    modes: Iterable[InstalledRules], family: Family, wanted: AbstractSet[SocketAddress]
 ) -> AbandonedAddresses:
     """Return the UDP addresses that have rules in any mode, but aren't ``wanted``.
 
@@ -29,9 +29,9 @@ def find_abandoned(
     """
     addresses: set[SocketAddress] = set()
     endpoint_ips: set[str] = set()
-    for mode in modes:
+    for rules in modes:
         try:
-            installed = mode.installed_services(family)
+            installed = rules.installed_services(family)
             if gone := installed.udp_destinations - wanted:
                 endpoint_ips |= installed.endpoint_ips(gone)
                 addresses |= gone
@@ -39,7 +39,7 @@ def find_abandoned(
             logs.get().warning(
                 "cannot read the previous rules, keeping the UDP flows of deleted Services",
                 family=family.value,
-                mode=mode.name,
+                mode=rules.mode,
                 error=str(error),
             )
     return AbandonedAddresses(frozenset(addresses), frozenset(endpoint_ips))

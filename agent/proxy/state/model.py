@@ -18,6 +18,13 @@ from agent.proxy.cluster.objects import Key
 #: The names of the nfacct packet counters, the same as kube-proxy's (pkg/proxy/metrics/metrics.go).
 COUNTER_INVALID = "ct_state_invalid_dropped_pkts"
 COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
+#: The table that holds the Service rules in nftables mode.
+NFTABLES_MODE_TABLE = "onenth"
+#: The table of kube-proxy's nftables mode.
+KUBE_PROXY_TABLE = "kube-proxy"
+#: The nftables table with only the loopback guard. It protects the node while route_localnet is on
+#: but the ``onenth`` table doesn't exist, such as after ``onenth cleanup``.
+GUARD_TABLE = "onenth-loopback"
 #: The nftables table that holds the failover rules, in both iptables and nftables mode.
 FAILOVER_TABLE = "onenth-failover"
 #: The nftables table with which ``explain --connect`` and ``verify --connect`` trace their probes.

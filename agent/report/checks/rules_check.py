@@ -12,18 +12,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.addresses import Family
-    from agent.proxy.mode import ProxyMode
+    from agent.proxy.installed_rules import InstalledRules
 
 
-def find_service_rules(modes: Iterable[ProxyMode], families: Iterable[Family]) -> bool | None:
+def find_service_rules(modes: Iterable[InstalledRules], families: Iterable[Family]) -> bool | None:
     """Return whether there are Service rules, or None if a read failed and the others found none.
 
     The rules of any proxy mode count, because they serve traffic until the agent replaces them.
     """
     has_failed = False
-    for family, mode in itertools.product(families, modes):
+    for family, rules in itertools.product(families, modes):
         try:
-            if mode.has_services(family):
+            if rules.has_services(family):
                 return True
         except (KernelError, OSError) as error:
             logs.get().warning("cannot check for Service rules, retrying", error=str(error))

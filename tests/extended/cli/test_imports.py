@@ -30,6 +30,11 @@ def test_no_command_imports_the_kubernetes_client_before_it_connects() -> None:
     assert "kubernetes" not in loaded_modules(f"import {modules}, agent.daemon.agent")
 
 
+@pytest.mark.parametrize("command", ["run", "init", "cleanup"])
+def test_command_does_not_import_nftables_mode_before_it_is_used(command: str) -> None:
+    assert "agent.nftables" not in loaded_modules(f"import agent.cli.{command}")
+
+
 def test_plugin_names_the_missing_extra() -> None:
     code = "import sys; sys.modules['rich'] = None; import kubectl_onenth.__main__ as m; m.main()"
 

@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 import agent.daemon.components
+import agent.proxy.iptables.installed_rules
 import agent.proxy.iptables.mode
 from agent.cli.main import main
 from agent.failover import element_syncer, node_detector
@@ -50,6 +51,7 @@ def shorten_timeouts() -> None:
     for module, name, value in (
         (agent.daemon.components, "WatchSettings", watch_settings),
         (agent.proxy.iptables.mode, "Iptables", make_iptables),
+        (agent.proxy.iptables.installed_rules, "Iptables", make_iptables),
         (backend_choice.Tool, "save", save),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),

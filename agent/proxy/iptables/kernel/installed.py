@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import canonical_addresses
 from agent.errors import KernelError, PrivilegeError
+from agent.proxy.installed_rules import InstalledServices
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
-from agent.proxy.mode import InstalledServices
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,6 +1,7 @@
-"""Test that the proxy doesn't depend on failover, or on the tools that are built on top of it.
+"""Test that the proxy doesn't depend on nftables mode, failover or the diagnostic tools.
 
-The tests run a copy of the ``agent`` package without failover/ and diagnostics/.
+The tests run a copy of the ``agent`` package without failover/ and diagnostics/, and also without
+nftables/ unless they need that mode.
 """
 
 from __future__ import annotations
@@ -28,13 +29,21 @@ if TYPE_CHECKING:
 ONENTH = (sys.executable, "-P", "-m", "agent")
 
 
+def copy_without(directory: Path, *packages: str) -> tuple[str, ...]:
+    """Create a stripped-down copy, and return a command prefix that makes Python import it."""
+    shutil.copytree(ROOT / "agent", directory / "agent", ignore=shutil.ignore_patterns(*packages))
+    return "env", f"PYTHONPATH={directory}"
+
+
 @pytest.fixture(scope="module")
 def in_copy(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
-    """Create the stripped-down copy, and return a command prefix that makes Python import it."""
     directory = tmp_path_factory.mktemp("proxy-only")
-    additions = shutil.ignore_patterns("failover", "diagnostics")
-    shutil.copytree(ROOT / "agent", directory / "agent", ignore=additions)
-    return "env", f"PYTHONPATH={directory}"
+    return copy_without(directory, "nftables", "failover", "diagnostics")
+
+
+@pytest.fixture(scope="module")
+def with_both_modes(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
+    return copy_without(tmp_path_factory.mktemp("both-modes"), "failover", "diagnostics")
 
 
 def test_the_copy_does_not_fall_back_to_the_installed_package(
@@ -68,23 +77,35 @@ def test_command_that_needs_a_missing_package_names_it_in_the_error(
     assert result.stderr.startswith("Error: this command needs agent.diagnostics, which is missing")
 
 
-def test_cleanup_hands_the_node_back_to_kube_proxy(host: Host, in_copy: tuple[str, ...]) -> None:
+def test_nftables_mode_is_an_error_that_names_the_package(
+    namespace: Namespace, in_copy: tuple[str, ...]
+) -> None:
+    result = namespace.run([*in_copy, *ONENTH, "init", "--proxy-mode=nftables"], check=False)
+
+    assert result.returncode == 2
+    assert "this command needs agent.nftables, which is missing" in result.stderr
+
+
+def test_cleanup_hands_the_node_back_to_kube_proxy(
+    host: Host, with_both_modes: tuple[str, ...]
+) -> None:
     host.api.put(service_object("dns", "10.97.0.53", ports=[port(53, protocol="UDP")]))
     host.agent(backend=NFTABLES).start().stop()
     with contextlib.closing(KubeProxy(host.namespace, host.directory, host.api)) as kube_proxy:
         kube_proxy.start()
         add_flows(host.namespace, ("10.97.0.53", 53), ("10.64.0.22", 53), 1)
 
-        result = host.namespace.run([*in_copy, *ONENTH, "cleanup", "--keep-kube-proxy"])
+        result = host.namespace.run([*with_both_modes, *ONENTH, "cleanup", "--keep-kube-proxy"])
 
     assert "IPv4: removed 1 stale UDP flow, nftables table ip onenth," in result.stdout
 
 
 @pytest.mark.parametrize("backend", ["nft", NFTABLES])
 def test_a_service_is_balanced_and_measured_until_cleanup(
-    backend: str, in_copy: tuple[str, ...]
+    backend: str, in_copy: tuple[str, ...], with_both_modes: tuple[str, ...]
 ) -> None:
-    with FailoverCluster(backend, "none", prefix=in_copy) as cluster:
+    prefix = with_both_modes if backend == NFTABLES else in_copy
+    with FailoverCluster(backend, "none", prefix=prefix) as cluster:
         endpoints = cluster.endpoints(2)
         service = cluster.service(endpoints)
         cluster_ip, _ = service.address()
@@ -94,7 +115,7 @@ def test_a_service_is_balanced_and_measured_until_cleanup(
         assert cluster.agent.stop() == 0
         assert cluster_ip in cluster.nft("list ruleset")
 
-        cluster.node.run([*in_copy, *ONENTH, "cleanup"])
+        cluster.node.run([*prefix, *ONENTH, "cleanup"])
 
         assert cluster_ip not in cluster.nft("list ruleset")
 

@@ -13,8 +13,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.modes import configured_mode
-from agent.proxy.config.click_options import default_config
+from agent.nftables.installed_rules import NftablesRules
 from agent.proxy.iptables.kernel.backend_choice import choose
 from agent.proxy.iptables.syntax.save_parser import parse_save
 from agent.proxy.state.model import Proxy
@@ -67,11 +66,11 @@ def test_the_marker_alone_is_not_mistaken_for_kube_proxy(
     previous proxy's rules to delete.
     """
     nft(namespace, tables)
-    mode = configured_mode(default_config().with_mode("nftables"), SubprocessRunner())
+    rules = NftablesRules(SubprocessRunner())
 
-    leftovers = namespace.call(lambda: list(mode.leftovers(Family.V4, {Proxy.KUBE_PROXY})))
+    leftovers = namespace.call(lambda: list(rules.leftovers(Family.V4, {Proxy.KUBE_PROXY})))
 
-    assert namespace.call(mode.proxies, [Family.V4]) == proxies
+    assert namespace.call(rules.proxies, [Family.V4]) == proxies
     assert len(leftovers) == len(proxies)
 
 

@@ -1,7 +1,8 @@
 """Contract tests for the interfaces that every proxy mode (iptables, nftables) implements.
 
-``ProxyMode`` programs the kernel, and ``RuleReader`` reads the rules back for the diagnostic
-commands. A *sync* writes the desired rules, and an *audit* checks the kernel for drift from them.
+``ProxyMode`` programs the kernel, ``InstalledRules`` finds and removes the rules, and
+``RuleReader`` reads them back for the diagnostic commands. A *sync* writes the desired rules, and
+an *audit* checks the kernel for drift from them.
 
 The tests use the real binaries and kernel, in a network namespace. The five sample Services include
 ``shop/web`` (10.96.0.1, three endpoints) and ``shop/empty`` (10.96.0.4, no endpoints).
@@ -26,7 +27,7 @@ from agent.linux.netlink import NetlinkSocket
 from agent.linux.ruleset import Ruleset
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.leftovers import list_leftovers
-from agent.modes import MODES, configured_mode
+from agent.modes import MODES, configured_mode, installed_rules
 from agent.nftables.kernel.program import list_table
 from agent.proxy.cluster.objects import Key
 from agent.proxy.config.click_options import default_config
@@ -68,6 +69,8 @@ class Node:
             cluster_cidr=("10.64.0.0/16",),
         )
         self.mode = configured_mode(self.config, SubprocessRunner())
+        modes = installed_rules(self.config, SubprocessRunner())
+        (self.installed,) = (rules for rules in modes if rules.mode == name)
         self.capabilities = self.call(self.mode.probe)
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
@@ -137,7 +140,7 @@ def test_probe_reports_the_version_of_an_installed_binary(empty: Node) -> None:
 
 
 def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
-    assert empty.call(lambda: empty.mode.proxies([V4])) == set()
+    assert empty.call(lambda: empty.installed.proxies([V4])) == set()
     assert empty.detect() is Absence.NO_RULES
 
 
@@ -260,20 +263,24 @@ def test_dormant_table_is_found_by_a_poll_and_reactivated(node: Node) -> None:
 
 def test_a_node_has_services_only_after_they_are_synced(empty: Node) -> None:
     """The rules that all Services share don't count."""
-    before = empty.call(lambda: empty.mode.has_services(V4))
+    before = empty.call(lambda: empty.installed.has_services(V4))
     empty.call(lambda: empty.syncer.sync(empty.store))
-    synced = empty.call(lambda: empty.mode.has_services(V4))
+    synced = empty.call(lambda: empty.installed.has_services(V4))
     empty.store.replace_services([])
     empty.call(lambda: empty.syncer.sync(empty.store))
 
-    assert (before, synced, empty.call(lambda: empty.mode.has_services(V4))) == (False, True, False)
+    assert (before, synced, empty.call(lambda: empty.installed.has_services(V4))) == (
+        False,
+        True,
+        False,
+    )
 
 
 @pytest.mark.parametrize("command", ["flush table ip {}", "add table ip {} {{ flags dormant; }}"])
 def test_a_disabled_table_has_no_services(node: Node, command: str) -> None:
     node.namespace.run(["nft", command.format(NAT_TABLES[node.mode.name])])
 
-    assert not node.call(lambda: node.mode.has_services(V4))
+    assert not node.call(lambda: node.installed.has_services(V4))
 
 
 def test_packets_bypass_a_dormant_table(node: Node) -> None:
@@ -288,7 +295,7 @@ def test_packets_bypass_a_dormant_table(node: Node) -> None:
 def test_the_mode_and_its_reader_find_the_same_services(node: Node) -> None:
     found = node.namespace.call(node.reader().destinations, V4)
     destinations = {(each.protocol, each.address, each.port) for each in found}
-    installed = node.call(lambda: node.mode.installed_services(V4))
+    installed = node.call(lambda: node.installed.installed_services(V4))
 
     assert len(destinations) == 9
     assert installed.destinations == destinations
@@ -329,8 +336,8 @@ def test_packet_counters_start_at_zero(node: Node) -> None:
 
 
 def test_a_dry_run_of_cleanup_reports_what_cleanup_removes(node: Node) -> None:
-    planned = node.call(lambda: node.mode.cleanup(backend=None, dry_run=True))
-    removed = node.call(lambda: node.mode.cleanup(backend=None, dry_run=False))
+    planned = node.call(lambda: node.installed.cleanup(backend=None, dry_run=True))
+    removed = node.call(lambda: node.installed.cleanup(backend=None, dry_run=False))
 
     assert any(result.items for result in removed)
     assert planned == removed

@@ -12,7 +12,7 @@ import pytest
 from agent.addresses import Family
 from agent.diagnostics.render import render_rules
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.modes import MODES, configured_mode
+from agent.modes import MODES, configured_mode, installed_rules
 from agent.proxy.config.click_options import SETTINGS, default_config
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import DesiredState
@@ -29,7 +29,13 @@ def test_a_mode_is_named_after_its_package(name: str) -> None:
     mode = configured_mode(default_config().with_mode(name), SubprocessRunner())
 
     assert mode.name == name
-    assert type(mode).__module__ == f"agent.modes.{name}.mode"
+    assert type(mode).__module__.endswith(f".{name}.mode")
+
+
+def test_the_installed_rules_of_every_mode_are_registered() -> None:
+    modes = installed_rules(default_config(), SubprocessRunner())
+
+    assert [rules.mode for rules in modes] == list(MODES)
 
 
 @pytest.mark.parametrize("name", MODES)
@@ -45,11 +51,18 @@ def test_rendering_is_deterministic(name: str) -> None:
 
 def test_mode_independent_code_does_not_hardcode_a_mode_name() -> None:
     """No string literal or attribute equals a mode's name. Longer messages may mention one."""
-    exempt = ("modes/", "config/", "nft/", "diagnostics/")
+    exempt = (
+        "modes.py",
+        "nftables/",
+        "proxy/iptables/",
+        "proxy/config/",
+        "linux/nft/",
+        "diagnostics/",
+    )
     places = []
     for path in sorted((ROOT / "agent").rglob("*.py")):
         if path.relative_to(ROOT / "agent").as_posix().startswith(exempt):
-            continue  # nft/ is exempt because "nftables" is the top-level key in nft's JSON
+            continue  # linux/nft/ is exempt because "nftables" is the top-level key in nft's JSON
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             match node:
                 case ast.Constant(str(word)) | ast.Attribute(attr=word) if word in MODES:

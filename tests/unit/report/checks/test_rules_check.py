@@ -8,7 +8,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.errors import ReadError
-from agent.proxy.mode import ProxyMode
+from agent.proxy.installed_rules import InstalledRules
 from agent.report.checks.rules_check import find_service_rules
 from agent.report.health import HealthState
 from tests.support.decoded import endpoint_slice
@@ -24,7 +24,7 @@ def test_the_kernel_decides_once_a_sync_fails(
     *, reading: bool | ReadError, is_healthy: bool
 ) -> None:
     """The mode has a single reading, so the kernel can't be read while syncs succeed."""
-    mode = mock.create_autospec(ProxyMode, instance=True)
+    mode = mock.create_autospec(InstalledRules, instance=True)
     mode.has_services.side_effect = [reading]
     families = [Family.V4]
     health = HealthState(60.0, families, find_rules=lambda: find_service_rules([mode], families))
@@ -40,7 +40,7 @@ def test_the_kernel_decides_once_a_sync_fails(
 
 def test_an_unreadable_mode_does_not_hide_the_rules_of_another() -> None:
     """In nftables mode, the agent has no other need for a working iptables."""
-    unreadable, working = (mock.create_autospec(ProxyMode, instance=True) for _ in range(2))
+    unreadable, working = (mock.create_autospec(InstalledRules, instance=True) for _ in range(2))
     unreadable.has_services.side_effect = ReadError("cannot open the lock file")
     working.has_services.return_value = True
 
