@@ -21,7 +21,7 @@ import zlib
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.linux.listeners import list_listeners, socket_rows
+from agent.linux.listeners import socket_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -31,8 +31,6 @@ _NETLINK_NETFILTER = 12
 #: (linux/nfnetlink.h).
 _GROUP_MASK = 1 << 31
 _STATUS_GROUP_MASK = 1 << 30
-#: kube-proxy's default metrics and health check ports.
-_KUBE_PROXY_PORTS = (10249, 10256)
 _REQUEST = b"audit"
 #: Leaves room for a Service's namespace and name after ``_REQUEST``.
 _MAX_REQUEST_BYTES = 256
@@ -149,13 +147,3 @@ def _agent_ports(group_mask: int) -> set[int]:
 
 def _open_socket() -> socket.socket:
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
-
-
-def kube_proxy_is_running(*custom_ports: int) -> bool:
-    """Return whether a root process listens on a kube-proxy port while no agent is running.
-
-    This checks kube-proxy's default ports and ``custom_ports``. The agent uses the same ports by
-    default, so a listener alone doesn't imply kube-proxy.
-    """
-    root_ports = {listener.port for listener in list_listeners("tcp") if listener.uid == 0}
-    return not root_ports.isdisjoint(_KUBE_PROXY_PORTS + custom_ports) and not agent_is_running()

@@ -20,7 +20,7 @@ from agent.addresses import Family, split_endpoint
 from agent.linux.agent_socket import agent_is_running
 from agent.linux.local_http import LocalHttpError
 from agent.linux.nftables_netlink import has_table
-from agent.migration.kube_proxy_status import DEFAULT_METRICS_PORT, read_kube_proxy_mode
+from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, MetricsServer
 from agent.proxy.state.model import FAILOVER_TABLE, NFTABLES_MODE_TABLE
 
 if TYPE_CHECKING:
@@ -89,6 +89,6 @@ def _kube_proxy_responds(config: Config) -> bool:
         ports.add(split_endpoint(config.metrics_bind_address)[1])
     for port in ports:
         with contextlib.suppress(LocalHttpError):
-            read_kube_proxy_mode(port)
+            MetricsServer(port).proxy_mode()
             return True
     return False

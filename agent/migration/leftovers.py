@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.linux import nftables_netlink
-from agent.linux.agent_socket import kube_proxy_is_running
 from agent.migration import ipvs
-from agent.migration.kube_proxy_mode import detect_kube_proxy
+from agent.migration.kube_proxy_process import detect_kube_proxy, kube_proxy_is_running
 from agent.modes import installed_rules
 from agent.proxy.state.model import Proxy
 from agent.proxy.sync.takeover import Leftover, LeftoverList

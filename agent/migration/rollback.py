@@ -21,7 +21,8 @@ from agent.linux.agent_socket import agent_is_running
 from agent.linux.local_http import LocalHttpError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.cleanup import merge_results
-from agent.migration.kube_proxy_status import KubeProxyMode, read_kube_proxy_status
+from agent.migration.kube_proxy_process import KubeProxyMode
+from agent.migration.kube_proxy_status import read_kube_proxy_status
 from agent.migration.leftovers import list_own_table
 from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.iptables import IptablesReader, find_iptables_rules
 from agent.diagnostics.readers.nftables import NftablesReader, find_nftables_rules
-from agent.linux.agent_socket import kube_proxy_is_running
+from agent.migration.kube_proxy_process import kube_proxy_is_running
 
 if TYPE_CHECKING:
     from agent.linux.subprocess_runner import Runner
