@@ -10,8 +10,8 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.daemon.preflight import has_net_admin
 from agent.errors import KernelError
+from agent.linux.capabilities import has_net_admin
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.modes import configured_mode
 

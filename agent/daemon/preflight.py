@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import re
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import Family
 from agent.errors import (
-    PRIVILEGE_REMEDY,
     HostError,
     KernelError,
-    PrivilegeError,
 )
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import (
@@ -36,9 +31,6 @@ if TYPE_CHECKING:
     from agent.proxy.state.node import KernelFacts, NodeSettings
 
 log = logs.get()
-
-#: The capabilities that the agent uses, and their bit numbers in linux/capability.h.
-_CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13}
 
 
 @dataclass(frozen=True)
@@ -143,24 +135,3 @@ def write_kernel_settings(
 
     refused = {outcome.name for outcome in outcomes if outcome.result == "refused"}
     return FactsReader(localnet=ROUTE_LOCALNET not in refused)
-
-
-def missing_capabilities() -> list[str]:
-    """Return the Linux capabilities that the agent uses, but that aren't in its permitted set."""
-    status = Path("/proc/thread-self/status").read_text(encoding="ascii", errors="replace")
-    mask = int(re.findall(r"CapPrm:\t(\w+)", status)[0], 16)
-    return [name for name, bit in _CAPABILITIES.items() if not mask >> bit & 1]
-
-
-def has_net_admin() -> bool:
-    """Return whether CAP_NET_ADMIN, which changing rules requires, is in the permitted set."""
-    return "CAP_NET_ADMIN" not in missing_capabilities()
-
-
-def require_net_admin() -> None:
-    """Raise PrivilegeError if this process doesn't have CAP_NET_ADMIN."""
-    if not has_net_admin():
-        raise PrivilegeError(
-            f"changing rules requires the NET_ADMIN capability, which this process (user"
-            f" {os.geteuid()}) does not have; {PRIVILEGE_REMEDY}"
-        )

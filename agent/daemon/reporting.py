@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import __version__
-from agent.daemon import preflight
 from agent.linux import agent_socket
+from agent.linux.capabilities import missing_capabilities
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
 from agent.modes import installed_rules
@@ -149,7 +149,7 @@ class Reporting:
             self._node.mode.name: self._node.capabilities.description,
             "Services from": "manifests" if self._config.manifests else "the API server",
         }
-        if missing := preflight.missing_capabilities():
+        if missing := missing_capabilities():
             description["capabilities"] = f"{', '.join(missing)} is missing"
         return description
 
