@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.cli.common import print_notes
-from agent.daemon.mode_choice import choose_mode
+from agent.migration.mode_choice import choose_mode
 
 if TYPE_CHECKING:
     from agent.proxy.config.loader import LoadedConfig
