@@ -73,9 +73,11 @@ def cleanup(
     """Remove onenth's and kube-proxy's rules from this node.
 
     This covers both IP families, both iptables backends, all kube-proxy modes, and the
-    onenth-failover and onenth-trace tables. Other programs' rules are left alone, including the
-    kubelet's KUBE-FIREWALL chain. Established connections survive only if another NAT chain, such
-    as the CNI plugin's, remains on the node.
+    onenth-failover and onenth-trace tables. Other programs' rules are left alone. Established
+    connections survive only if another NAT chain, such as the CNI plugin's, remains on the node.
+
+    The rules that protect 127.0.0.1 from other hosts are kept: the KUBE-FIREWALL chain, which the
+    kubelet uses too, and nftables mode's onenth-loopback table while route_localnet is on.
 
     If kube-proxy is running, --keep-kube-proxy is implied, unless you use --backend or --force.
 

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.errors import PrivilegeError, ToolMissingError
+from agent.errors import KernelError, PrivilegeError, ToolMissingError
+from agent.linux.nftables_netlink import has_table
 from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_own_table, list_unused, unused_proxies
 from agent.modes import all_modes, installed_rules
 from agent.proxy.config.click_options import default_config
-from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
+from agent.proxy.state.model import (
+    FAILOVER_TABLE,
+    GUARD_TABLE,
+    NFTABLES_MODE_TABLE,
+    TRACE_TABLE,
+    Proxy,
+)
 from agent.proxy.sync.takeover import CleanupResult
 
 if TYPE_CHECKING:
@@ -51,6 +60,8 @@ def clean(
                 results.append(
                     list_own_table(family, TRACE_TABLE).clean(family.value, dry_run=dry_run)
                 )
+        if not only_leftovers:
+            results.append(find_kept_guard(dry_run=dry_run))
     return merge_results(results)
 
 
@@ -85,6 +96,16 @@ def _require_any_programs(modes: Iterable[ProxyMode]) -> None:
         else:
             return
     raise errors[0]
+
+
+def find_kept_guard(*, dry_run: bool) -> CleanupResult:
+    """Report nftables mode's guard table, if it stays after onenth's other tables are deleted."""
+    # Deleting the main table writes the guard table. A dry run does neither.
+    tables = [GUARD_TABLE, NFTABLES_MODE_TABLE] if dry_run else [GUARD_TABLE]
+    with contextlib.suppress(KernelError):  # the removals have already reported the failure
+        if routes_localnet() and any(has_table(Family.V4, table) for table in tables):
+            return CleanupResult(Family.V4.value, kept_guard=f"nftables table ip {GUARD_TABLE}")
+    return CleanupResult(Family.V4.value)
 
 
 def merge_results(results: Iterable[CleanupResult]) -> list[CleanupResult]:

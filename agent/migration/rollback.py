@@ -20,7 +20,7 @@ from agent.linux import conntrack, sysctl
 from agent.linux.agent_socket import agent_is_running
 from agent.linux.local_http import LocalHttpError
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.migration.cleanup import merge_results
+from agent.migration.cleanup import find_kept_guard, merge_results
 from agent.migration.kube_proxy_process import KubeProxyMode
 from agent.migration.kube_proxy_status import read_kube_proxy_status
 from agent.migration.leftovers import list_own_table
@@ -134,6 +134,7 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
         lists.append(list_own_table(family, FAILOVER_TABLE))
         lists.append(list_own_table(family, TRACE_TABLE))
         results += [leftovers.clean(family.value, dry_run=dry_run) for leftovers in lists]
+    results.append(find_kept_guard(dry_run=dry_run))
 
     # Delete stale UDP conntrack entries last. Finding them means reading the rules, which can be
     # slow on large nodes and would delay the removals above.

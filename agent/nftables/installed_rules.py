@@ -130,15 +130,7 @@ class NftablesRules:
         results = []
         for family in Family:
             tables = LeftoverList(functools.partial(self._removable_tables, family))
-            removed = tables.clean(family.value, dry_run=dry_run)
-
-            # With route_localnet on, ``_delete_table`` replaces the main IPv4 table with the guard
-            # table. A dry run skips that step, but must still report the guard table as kept.
-            writes_guard = dry_run and family is Family.V4 and has_table(family, TABLE)
-            has_guard = writes_guard or has_table(family, GUARD_TABLE)
-            if not removed.problems and has_guard and routes_localnet():
-                removed = removed._replace(kept_guard=f"nftables table ip {GUARD_TABLE}")
-            results.append(removed)
+            results.append(tables.clean(family.value, dry_run=dry_run))
         return results
 
     def _removable_tables(self, family: Family) -> Iterator[Leftover]:

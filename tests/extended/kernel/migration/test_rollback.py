@@ -123,6 +123,16 @@ def test_a_plain_cleanup_keeps_the_rules_of_a_running_kube_proxy(host: Host, mod
     assert onenth_tables(host) == []
 
 
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_rollback_names_the_table_that_it_keeps_to_protect_localhost(
+    host: Host, options: tuple[str, ...]
+) -> None:
+    host.namespace.run(["nft", "add table ip onenth"])
+    host.namespace.write_sysctl("net/ipv4/conf/all/route_localnet", 1)
+
+    assert "kept nftables table ip onenth-loopback:" in roll_back(host, "--force", *options)
+
+
 @pytest.mark.parametrize("backend", [NFTABLES, "nft"])
 def test_a_family_without_services_is_not_waited_for(host: Host, backend: str) -> None:
     host.agent(backend=backend).start().stop()
