@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.proxy.state.cursor import Cursor
+
 if TYPE_CHECKING:
     from agent.addresses import Family
     from agent.proxy.cluster.objects import Key
@@ -21,15 +23,13 @@ class LocalServices:
         self.keys: set[Key] = set()
         self._store = store
         self._family = family
-        self._generation = 0
+        self._cursor = Cursor()
 
     def update(self) -> None:
         """Apply the store's changes since the last call."""
-        snapshot = self._store.snapshot(self._generation)
-        self._generation = snapshot.generation
-        # A snapshot omits a deleted Service once the store has discarded its record.
+        # The cursor omits a deleted Service once the store has discarded its record.
         self.keys = set(filter(self._store.get, self.keys))
-        for record in snapshot.records:
+        for record in self._cursor.take_changed(self._store):
             if any(port.external_local for port in record.service_ports(self._family)):
                 self.keys.add(record.key)
             else:

@@ -86,7 +86,7 @@ def _bare_legacy(text: str) -> float:
 def _compiled(testbed: EmptyTestbed, state: Store) -> IptablesSyncer:
     """Return a syncer that has compiled the rules of ``state``, but not written them."""
     agent = syncer(testbed.kernel)
-    agent.rules.update(agent.quarantine.take_changed(state), state)
+    agent.rules.update(agent.take_changed(state), state)
     return agent
 
 

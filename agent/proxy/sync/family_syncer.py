@@ -20,6 +20,7 @@ import msgspec
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.cluster.objects import Key
+from agent.proxy.state.cursor import Cursor
 from agent.proxy.sync.quarantine import Quarantine, QuarantineEntry, rejected_items
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ class FamilySyncer(ABC):
     def __init__(self, clock: Callable[[], float], writer: TransactionWriter) -> None:
         self.quarantine = Quarantine(clock)
         self.writer = writer
+        self._cursor = Cursor()
         self._needs_full = True
 
     @property
@@ -115,7 +117,7 @@ class FamilySyncer(ABC):
         """
         result = SyncResult(full=self._needs_full)
         self._needs_full = True  # until this sync has succeeded
-        result.services = self._compile(store, self.quarantine.take_changed(store))
+        result.services = self._compile(store, self.take_changed(store))
         if result.full:
             self._start_full_sync(store, result)
 
@@ -131,6 +133,16 @@ class FamilySyncer(ABC):
         self.writer.sync_succeeded()
         self._needs_full = False
         return result
+
+    def take_changed(self, store: Store) -> list[ServiceRecord]:
+        """Return the Services whose rules need recompiling, releasing them if quarantined.
+
+        These are the Services that have changed since the last call or are due for a retry.
+        """
+        changed = self._cursor.take_changed(store)
+        keys = {record.key for record in changed}
+        retried = map(store.get, self.quarantine.release(keys) - keys)
+        return [*changed, *(record for record in retried if record is not None)]
 
     def _quarantine_culprits(self, store: Store, error: RestoreError) -> bool:
         """Quarantine the Services that made a write fail, and return whether there were any."""

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.store import ServiceRecord, Store
 
 T = TypeVar("T")
 
@@ -50,7 +49,6 @@ class Quarantine:
         self._clock = clock
         #: Rejection counts outlive the entries, so that the backoff grows if a retry fails.
         self._rejections: dict[Key, int] = {}
-        self._generation = 0
 
     def add(self, key: Key, reason: str) -> None:
         """Quarantine a Service. The backoff grows with each rejection until the Service changes."""
@@ -84,17 +82,6 @@ class Quarantine:
         for key in due:
             del self.entries[key]
         return due
-
-    def take_changed(self, store: Store) -> list[ServiceRecord]:
-        """Return the Services whose rules need recompiling, releasing them if quarantined.
-
-        These are the Services that have changed since the last call or are due for a retry.
-        """
-        snapshot = store.snapshot(self._generation)
-        self._generation = snapshot.generation
-        changed = {record.key for record in snapshot.records}
-        released = map(store.get, self.release(changed) - changed)
-        return [*snapshot.records, *(record for record in released if record is not None)]
 
     def next_due(self) -> float:
         """Return the monotonic time of the next retry, or infinity if nothing is quarantined."""

@@ -1,0 +1,21 @@
+"""Follow the changes to a store."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from agent.proxy.state.store import ServiceRecord, Store
+
+
+class Cursor:
+    """One reader's position in a store: the last generation that it has taken."""
+
+    def __init__(self) -> None:
+        self._generation = 0
+
+    def take_changed(self, store: Store) -> tuple[ServiceRecord, ...]:
+        """Return the records that have changed since the last call, newest first."""
+        snapshot = store.snapshot(self._generation)
+        self._generation = snapshot.generation
+        return snapshot.records
