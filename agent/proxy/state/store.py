@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter, OrderedDict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
@@ -39,10 +39,12 @@ from agent.proxy.state.service_cidrs import ServiceCidrs
 from agent.proxy.state.services import ANY_ADDRESS, AddressPolicy, Problem, service_ports
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-    from agent.proxy.cluster.objects import EndpointSlice, Service
+    from agent.proxy.cluster.objects import EndpointSlice, Object, Service
     from agent.proxy.state.model import Endpoint
+
+T = TypeVar("T", bound="Object")
 
 FamilyPorts = dict[Family, tuple[ServicePort, ...]]
 #: Maps each object to all of its current problems. An empty tuple means it is valid or deleted.
@@ -225,6 +227,21 @@ class Store:
             return list(self._slice_owners)
         return [key for key, record in self._records.items() if record.declared]
 
+    def delete(self, kind: Kind, key: Key) -> StoreChange:
+        """Delete a slice or a Service, depending on ``kind``."""
+        return self.delete_slice(key) if kind is Kind.SLICE else self.delete_service(key)
+
+    def replace(
+        self, kind: Kind, objects: Collection[T], put: Callable[[T], StoreChange]
+    ) -> list[StoreChange]:
+        """Store each of ``objects`` with ``put``, and delete all other objects of their kind.
+
+        Returns one change for each object that was stored or deleted.
+        """
+        changes = [put(obj) for obj in objects]
+        listed = {key_of(obj) for obj in objects}
+        return changes + [self.delete(kind, key) for key in self.keys(kind) if key not in listed]
+
     def snapshot(self, since: int) -> Snapshot:
         """Return the records that changed after the generation ``since``.
 
@@ -276,8 +293,7 @@ class Store:
 
     def replace_services(self, services: Collection[Service]) -> StoreChange:
         """Add or update the given Services, and delete all others."""
-        gone = set(self.keys(Kind.SERVICE)) - {key_of(service) for service in services}
-        return join([*map(self.put_service, services), *map(self.delete_service, gone)])
+        return join(self.replace(Kind.SERVICE, services, self.put_service))
 
     def set_node_ips(self, family: Family, ips: Collection[str]) -> StoreChange:
         """Set the IPs that node ports are served on, which affects address conflicts."""
@@ -383,8 +399,7 @@ class Store:
 
     def replace_slices(self, slices: Collection[EndpointSlice]) -> StoreChange:
         """Add or update the given EndpointSlices, and delete all others."""
-        gone = self._slice_owners.keys() - {key_of(endpoint_slice) for endpoint_slice in slices}
-        return join([*map(self.put_slice, slices), *map(self.delete_slice, gone)])
+        return join(self.replace(Kind.SLICE, slices, self.put_slice))
 
     def _set_slice(self, service: Key, name: str, state: SliceState | None) -> frozenset[Family]:
         """Store a slice, or delete it if ``state`` is None. Return the IP families to sync."""

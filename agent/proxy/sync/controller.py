@@ -109,14 +109,12 @@ class Controller:
             case Upserted(kind, obj):
                 self._report_and_request_sync(kind, self._upsert(obj))
             case Deleted(kind, key):
-                self._report_and_request_sync(kind, self._delete(kind, key))
+                self._report_and_request_sync(kind, self.store.delete(kind, key))
 
     def _replace(self, event: ListReplaced) -> None:
-        """Apply a full list of Services or slices: upsert its objects and delete all others."""
+        """Apply a full list of Services or slices, and report what it changed."""
         kind = event.kind
-        changes = [self._upsert(obj) for obj in event.objects]
-        listed = {key_of(obj) for obj in event.objects}
-        changes += [self._delete(kind, key) for key in self.store.keys(kind) if key not in listed]
+        changes = self.store.replace(kind, event.objects, self._upsert)
 
         for families, count in Counter(change.families for change in changes).items():
             # Report the initial list's objects even if they affect no rules yet, so that metrics
@@ -145,7 +143,7 @@ class Controller:
         """Report an invalid object and, if it is a Service or a slice, treat it as deleted."""
         self.report(event)
         if event.key is not None and event.kind is not Kind.NODE:
-            change = self._delete(event.kind, event.key)
+            change = self.store.delete(event.kind, event.key)
             # Keep the deletion from clearing the validation error that was just reported.
             del change.problems[event.key]
             self._report_and_request_sync(event.kind, change)
@@ -173,11 +171,6 @@ class Controller:
             if is_counted and family.triggers.note(obj):
                 families.add(family.name)
         return StoreChange(frozenset(families), change.problems)
-
-    def _delete(self, kind: Kind, key: Key) -> StoreChange:
-        if kind is Kind.SERVICE:
-            return self.store.delete_service(key)
-        return self.store.delete_slice(key)
 
     def _report_and_request_sync(self, kind: Kind, change: StoreChange) -> None:
         self.report(events.ObjectsChanged(kind, change.families))
