@@ -1,4 +1,4 @@
-"""The commands that inspect a node: ``verify``, ``explain`` and ``top``.
+"""The logic of ``verify``, ``explain``, ``top`` and ``render``, and ``demo``'s test bed.
 
 The packages that program Services never import this one.
 """

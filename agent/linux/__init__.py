@@ -1,1 +1,1 @@
-"""Low-level access to the Linux kernel, through netlink, /proc and command-line tools."""
+"""Access to the Linux kernel through netlink, /proc and binaries. Knows nothing about Services."""

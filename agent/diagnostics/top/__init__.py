@@ -1,1 +1,1 @@
-"""Read Services and connection counts from onenth's own rules, for ``top`` and ``explain``."""
+"""Measure each Service's connection rates and failover activity, for ``onenth top``."""

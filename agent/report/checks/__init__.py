@@ -1,1 +1,1 @@
-"""Check the kernel settings, routes and limits that Services depend on."""
+"""Check the kernel settings, routes, limits and rules that Services depend on."""
