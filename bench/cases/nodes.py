@@ -74,9 +74,9 @@ class _Node(contextlib.ExitStack):
             f"link add {link} up type veth peer name api netns {self._namespace.name}\n"
             f"address add {_SERVER_IP} peer {ip} dev {link}"
         )
-        self._server.namespace.run(["ip", "-batch", "-"], stdin=commands)
+        self._server.namespace.ip(commands)
         commands = f"link set api up\naddress add {ip} peer {_SERVER_IP} dev api"
-        self._namespace.run(["ip", "-batch", "-"], stdin=commands)
+        self._namespace.ip(commands)
 
     def start(self) -> tuple[float, float]:
         """Start a new agent with no existing rules, and measure the load on the API server.

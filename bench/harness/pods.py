@@ -136,4 +136,4 @@ class Pods(contextlib.ExitStack):
 
 
 def _run_ip_batch(namespace: Namespace, *commands: str) -> None:
-    namespace.run(["ip", "-batch", "-"], stdin="\n".join(commands))
+    namespace.ip(*commands)

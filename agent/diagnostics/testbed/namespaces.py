@@ -106,6 +106,10 @@ class Namespace:
             )
         return done
 
+    def ip(self, *commands: str) -> str:
+        """Run ``ip`` commands, such as ``link set lo up``, as one batch and return the output."""
+        return self.run(["ip", "-batch", "-"], stdin="\n".join(commands)).stdout
+
     def write_sysctl(self, name: str, value: int | str) -> None:
         """Set a sysctl in the namespace. ``name`` is a path such as ``net/ipv4/ip_forward``."""
         self.call(Path("/proc/sys", name).write_text, f"{value}\n", encoding="ascii")

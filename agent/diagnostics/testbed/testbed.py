@@ -233,7 +233,7 @@ def has_ipv6() -> bool:
 def _ip(namespace: Namespace, *commands: str) -> None:
     """Run ip(8) commands in a namespace, skipping the IPv6 ones if the kernel has no IPv6."""
     supported = [command for command in commands if has_ipv6() or ":" not in command]
-    namespace.run(["ip", "-batch", "-"], stdin="\n".join(supported))
+    namespace.ip(*supported)
 
 
 def _bridge_commands(name: str, ips: Pair) -> list[str]:

@@ -179,7 +179,7 @@ def new_trial(
 ) -> Iterator[Trial]:
     """Yield a trial in a new network namespace. ``backend`` is nft, legacy or ``NFTABLES``."""
     with contextlib.closing(Namespace.create(owned_name("trial"))) as namespace:
-        namespace.run(["ip", "-batch", "-"], stdin=_NETWORK)
+        namespace.ip(_NETWORK)
         with Host(namespace, directory) as host:
             proxy: RunningAgent
             if not kube_proxy:

@@ -175,13 +175,13 @@ class FailoverCluster(contextlib.ExitStack):
         for place, namespace in self._namespaces.items():
             disable_icmp_rate_limit(namespace)
             namespace.write_sysctl("net/ipv6/ip_nonlocal_bind", 1)
-            routes = [f"route add local {network} dev lo\n" for network in _networks(place)]
+            routes = [f"route add local {network} dev lo" for network in _networks(place)]
             if place == "host":
-                routes += map("route add {} via {}\n".format, _networks("pod"), server.ips)
-                routes += map("route add {} via {}\n".format, _networks("node"), server.ips)
+                routes += map("route add {} via {}".format, _networks("pod"), server.ips)
+                routes += map("route add {} via {}".format, _networks("node"), server.ips)
             else:
-                routes += map("route add local {} dev lo\n".format, _networks("node"))
-            namespace.run(["ip", "-batch", "-"], stdin="".join(routes))
+                routes += map("route add local {} dev lo".format, _networks("node"))
+            namespace.ip(*routes)
         self.servers = self.enter_context(Servers(server.namespace))
         self.api = self.enter_context(serve_api(self.node))
         self.api.put(objects.node(*NODE_IPS, labels={LABEL_ZONE: ZONE}))

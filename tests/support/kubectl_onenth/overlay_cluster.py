@@ -75,7 +75,7 @@ class OverlayCluster(contextlib.ExitStack):
         """Create the network, and start the API server."""
         self.enter_context(self.api)
         switch = self._hosts[0] = self._namespace("switch")
-        _ip(switch, "link add br0 up type bridge", f"address add {EXTERNAL}/24 dev br0")
+        switch.ip("link add br0 up type bridge", f"address add {EXTERNAL}/24 dev br0")
         for number in NODES:
             node = self._hosts[number] = self._namespace(f"n{number}")
             _attach(
@@ -86,9 +86,9 @@ class OverlayCluster(contextlib.ExitStack):
                 pod = self._slots[number, slot] = self._namespace(f"pod-{number}-{slot}")
                 cidrs = f"10.244.{number}.{slot}/24", f"fd00:244:{number}::{slot}/64"
                 _attach(node, "cni0", f"veth{slot}", pod, *cidrs)
-                _ip(node, f"link set veth{slot} type bridge_slave hairpin on")
+                node.ip(f"link set veth{slot} type bridge_slave hairpin on")
                 gateways = f"10.244.{number}.1", f"fd00:244:{number}::1"
-                _ip(pod, *(f"route add default via {gateway}" for gateway in gateways))
+                pod.ip(*(f"route add default via {gateway}" for gateway in gateways))
 
     @contextlib.contextmanager
     def running(self, scene: Scene) -> Iterator[None]:
@@ -256,7 +256,7 @@ class OverlayCluster(contextlib.ExitStack):
         namespace.write_sysctl("net/ipv6/conf/default/accept_dad", 0)
         # With rate limiting, one test's ICMP errors could suppress those of the next test.
         namespace.write_sysctl("net/ipv4/icmp_ratemask", 0)
-        _ip(namespace, "link set lo up")
+        namespace.ip("link set lo up")
         return namespace
 
 
@@ -304,14 +304,10 @@ def _add_pod_filters(stack: contextlib.ExitStack, pod: Namespace, filters: dict[
         stack.callback(pod.run, ["nft", "flush ruleset"])
 
 
-def _ip(namespace: Namespace, *commands: str) -> None:
-    namespace.run(["ip", "-batch", "-"], stdin="\n".join(commands))
-
-
 def _attach(host: Namespace, bridge: str, port: str, guest: Namespace, *cidrs: str) -> None:
     """Give ``guest`` an ``eth0`` with the given addresses, attached to a bridge in ``host``."""
-    _ip(host, f"link add {port} up master {bridge} type veth peer name eth0 netns {guest.name}")
-    _ip(guest, "link set eth0 up", *(f"address add {cidr} dev eth0" for cidr in cidrs))
+    host.ip(f"link add {port} up master {bridge} type veth peer name eth0 netns {guest.name}")
+    guest.ip("link set eth0 up", *(f"address add {cidr} dev eth0" for cidr in cidrs))
 
 
 def _set_up_node(node: Namespace, number: int) -> None:
@@ -320,8 +316,7 @@ def _set_up_node(node: Namespace, number: int) -> None:
     for family in ("ip", "ip6"):
         node.write_sysctl(f"net/bridge/bridge-nf-call-{family}tables", 1)
     tunnel = f"type vxlan id 1 dstport 8472 dev eth0 local {node_ip(number)}"
-    _ip(
-        node,
+    node.ip(
         f"route add default via {EXTERNAL}",
         "route add ::/0 dev eth0",
         "link add cni0 up type bridge",
@@ -339,7 +334,7 @@ def _set_up_node(node: Namespace, number: int) -> None:
             (f"fd00:244:{other}::100", f"fd00:244:{other}::/64"),
         ):
             neighbor = f"neighbour add {gateway} lladdr {mac} dev flannel.1"
-            _ip(node, neighbor, f"route add {pods} via {gateway} dev flannel.1 onlink")
+            node.ip(neighbor, f"route add {pods} via {gateway} dev flannel.1 onlink")
 
 
 def _run(node: Namespace, environment: dict[str, str], arguments: Sequence[str]) -> CommandOutput:

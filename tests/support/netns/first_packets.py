@@ -75,7 +75,7 @@ class Router:
         self._device("uplink")
         commands = [f"address add {ip} dev uplink" for ip in _UPLINK_IPS]
         commands += [f"route add {cidr} dev uplink" for cidr in ("0.0.0.0/0", "::/0")]
-        self._ip(commands)
+        self._namespace.ip(*commands)
         for name, value in (
             ("ipv4/ip_forward", 1),
             ("ipv6/conf/all/forwarding", 1),
@@ -94,15 +94,12 @@ class Router:
         for descriptor in self._devices.values():
             os.close(descriptor)
 
-    def _ip(self, commands: Iterable[str]) -> None:
-        self._namespace.run(["ip", "-batch", "-"], stdin="".join(f"{c}\n" for c in commands))
-
     def _device(self, name: str) -> int:
         if name not in self._devices:
             self._devices[name] = self._namespace.call(os.open, "/dev/net/tun", os.O_RDWR)
             request = struct.pack("16sH", name.encode(), _IFF_TUN | _IFF_NO_PI)
             fcntl.ioctl(self._devices[name], _TUNSETIFF, request)
-            self._ip([f"link set {name} up"])
+            self._namespace.ip(f"link set {name} up")
         return self._devices[name]
 
     def set_node_ips(self, ips: Iterable[str]) -> None:
@@ -111,7 +108,7 @@ class Router:
         for ip in ips:
             # The kernel adds an IPv6 address's local route asynchronously, so add it ourselves.
             commands += [f"address replace {ip} dev lo", f"route replace local {ip} dev lo"]
-        self._ip(commands)
+        self._namespace.ip(*commands)
 
     def send(self, packets: Sequence[Packet]) -> list[Outcome]:
         """Send packets of one IP family in order, each from a new port. Return the outcomes."""

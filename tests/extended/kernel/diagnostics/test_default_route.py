@@ -21,7 +21,7 @@ def test_a_connection_disproves_a_missing_pod_route(tmp_path: Path) -> None:
     with OverlayCluster(tmp_path) as cluster:
         cluster.build()
         node = cluster.host(1)
-        node.run(["ip", "-batch", "-"], stdin=routes)
+        node.ip(routes)
         with cluster.running(Scene()):
             result = node.call(onenth, "explain", "shop/web", "--connect")
 
@@ -43,7 +43,7 @@ def test_the_plugin_needs_a_failed_connection_to_blame_the_default_route(
     routes = f"route delete 10.244.3.0/24\nroute replace default via {gateway}"
     with OverlayCluster(tmp_path) as cluster:
         cluster.build()
-        cluster.host(1).run(["ip", "-batch", "-"], stdin=routes)
+        cluster.host(1).ip(routes)
         with cluster.running(Scene()):
             result = kubectl_onenth(cluster.api, "explain", "svc/web", *flags)
 

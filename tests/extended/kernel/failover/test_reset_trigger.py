@@ -18,7 +18,7 @@ address add 192.0.2.1/24 dev near
 
 def test_sender_does_not_wait_for_dead_neighbors(namespace: Namespace) -> None:
     """Packets awaiting ARP can fill a socket's send buffer, which must not block or fail a send."""
-    namespace.run(["ip", "-batch", "-"], stdin=LINK_COMMANDS)
+    namespace.ip(LINK_COMMANDS)
     namespace.write_sysctl("net/ipv4/neigh/near/mcast_solicit", 30)
     targets = [(f"192.0.2.{host}", port) for host in range(2, 12) for port in range(1, 101)]
 

@@ -38,16 +38,12 @@ CANNOT_REMOVE_EVENT = "cannot remove kube-proxy leftovers, retrying"
 NODE_PORT = 30080
 
 
-def ip(namespace: Namespace, *commands: str) -> str:
-    return namespace.run(["ip", "-batch", "-"], stdin="\n".join(commands)).stdout
-
-
 def add_interface(node: Namespace, *addresses: str) -> None:
     """Create kube-ipvs0 as a bridge, because some kernels have no dummy interfaces."""
     additions = (
         f"address add {each} dev kube-ipvs0{' nodad' * (':' in each)}" for each in addresses
     )
-    ip(node, "link add kube-ipvs0 type bridge", *additions)
+    node.ip("link add kube-ipvs0 type bridge", *additions)
 
 
 @pytest.fixture(name="network")
@@ -100,7 +96,7 @@ def test_interface_stays_until_the_node_has_another_route(
     Connections that the node opens while the interface exists must survive its deletion.
     """
     node = network.node
-    ip(node, *(f"route delete default via {gateway}" for gateway in CLIENT_IPS))
+    node.ip(*(f"route delete default via {gateway}" for gateway in CLIENT_IPS))
     add_interface(node, *CLUSTER_IPS)
     with agent_on(network, tmp_path, backend) as agent, contextlib.ExitStack() as stack:
         error = agent.wait_logged(CANNOT_REMOVE_EVENT)["error"]
@@ -109,7 +105,7 @@ def test_interface_stays_until_the_node_has_another_route(
             for address in CLUSTER_IPS
         ]
         before = list(map(ask, connections))
-        ip(node, "route add 10.96.0.0/16 dev eth0", "route add fd00:96::/112 dev eth0")
+        node.ip("route add 10.96.0.0/16 dev eth0", "route add fd00:96::/112 dev eth0")
         until(lambda: not node.call(has_interface, "kube-ipvs0"), what=agent.recent_log)
         after = list(map(ask, connections))
         new = dial(node, {address: DialTarget(address, 80) for address in CLUSTER_IPS})
@@ -186,7 +182,7 @@ def test_filter_and_its_set_stay_as_long_as_the_interface(network, tmp_path, bac
     add_guarded_interface(node, backend)
     with agent_on(network, tmp_path, backend if mode == "iptables" else mode) as agent:
         during = node.call(sets_and_interfaces), iptables(node, backend, "save")
-        ip(node, "link delete kube-ipvs0")
+        node.ip("link delete kube-ipvs0")
         until(lambda: node.call(sets_and_interfaces) == (set(), False), what=agent.recent_log)
 
     assert during[0] == ({"KUBE-IPVS-IPS"}, True)
@@ -264,11 +260,11 @@ def test_preferring_the_node_ip_is_idempotent_and_leaves_no_routes(network: Test
 
     node.call(prefer_node_address)
     node.call(prefer_node_address)
-    routes = [ip(node, f"route get {address}").split() for address in CLUSTER_IPS]
-    ip(node, "link delete kube-ipvs0")
+    routes = [node.ip(f"route get {address}").split() for address in CLUSTER_IPS]
+    node.ip("link delete kube-ipvs0")
 
     assert [(route[0], route[route.index("src") + 1]) for route in routes] == [
         ("local", address) for address in NODE_IPS
     ]
-    remaining = ip(node, "route show table all")
+    remaining = node.ip("route show table all")
     assert not [address for address in CLUSTER_IPS if address in remaining]

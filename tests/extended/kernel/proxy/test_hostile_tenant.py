@@ -181,7 +181,7 @@ class Cluster:
 def _api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealApiServer]:
     """Yield a real kube-apiserver on which the user "tenant" can write to one namespace."""
     with contextlib.closing(Namespace.create(owned_name("api"))) as namespace:
-        namespace.run(["ip", "-batch", "-"], stdin=NETWORK)
+        namespace.ip(NETWORK)
         namespace.write_sysctl("net/ipv4/ip_forward", 1)
         namespace.write_sysctl("net/ipv6/conf/all/forwarding", 1)
         with RealApiServer(namespace, tmp_path_factory.mktemp("server") / "api") as api:
