@@ -11,7 +11,6 @@ https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeco
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import functools
 import os
@@ -23,6 +22,7 @@ import msgspec
 import yaml
 
 from agent.proxy.cluster.manifest_parser import KubernetesLoader
+from agent.text import decode_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -127,12 +127,13 @@ def _parse(path: Path) -> _File:
 
 
 def _decode(data: bytes) -> Any:
-    # Try JSON first, because it may contain tabs that YAML rejects.
-    with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(data.removeprefix(codecs.BOM_UTF8))
     try:
-        return next(yaml.load_all(data, _Loader), None)  # client-go ignores further documents
-    except yaml.YAMLError as error:
+        text = decode_file(data)
+        # Try JSON first, because it may contain tabs that YAML rejects.
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(text)
+        return next(yaml.load_all(text, _Loader), None)  # client-go ignores further documents
+    except (UnicodeDecodeError, yaml.YAMLError) as error:
         # Don't pass on the message, which can quote a credential.
         mark = getattr(error, "problem_mark", None)
         where = f" on line {mark.line + 1}" if mark else ""

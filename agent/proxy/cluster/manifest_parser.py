@@ -22,6 +22,7 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.cluster.source import SourceError
+from agent.text import decode_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -92,7 +93,7 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
 
 
 def _documents(data: bytes) -> Iterable[object]:
-    text = data.decode(json.detect_encoding(data))  # PowerShell's > writes UTF-16
+    text = decode_file(data)
     if text.lstrip()[:1] in {"{", "["}:
         with contextlib.suppress(json.JSONDecodeError):  # it may be flow-style YAML instead
             return decode_json(lambda raw: list(_json_documents(raw)), text.encode())

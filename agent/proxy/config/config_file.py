@@ -6,7 +6,6 @@ a KubeProxyConfiguration they are only reported, because kube-proxy tolerates th
 
 from __future__ import annotations
 
-import codecs
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -16,6 +15,7 @@ import yaml
 from agent.proxy.config.click_options import SETTINGS, suggestion
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
+from agent.text import decode_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,7 +105,7 @@ def read_file(file: Path) -> FileContent:
     """
     text = ""
     try:
-        text = _decode(file.read_bytes())
+        text = decode_file(file.read_bytes())
         content, skipped = _first_document(text)
         kube_proxy = _is_kube_proxy(content)
         values = dict(_flatten(content, ""))
@@ -122,12 +122,6 @@ def read_file(file: Path) -> FileContent:
         keys = ", ".join(unknown) + _typing_hint(text)
         raise click.UsageError(f"unknown keys in configuration file {file}: {keys}")
     return FileContent(values, [])
-
-
-def _decode(data: bytes) -> str:
-    """Decode UTF-8, or the UTF-16 that Windows PowerShell writes when output is redirected."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig")
 
 
 def _first_document(text: str) -> tuple[Any, list[str]]:
