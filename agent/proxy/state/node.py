@@ -213,6 +213,12 @@ def node_port_ips(config: NodeConfig, facts: KernelFacts) -> tuple[str, ...]:
     return _without_link_local(_interface_ips(config.family, facts))
 
 
+def open_node_port_ips(config: NodeConfig, facts: KernelFacts) -> frozenset[str]:
+    """Return the ``node_port_ips``, without the loopback IPs if node ports are closed on those."""
+    ips = node_port_ips(config, facts)
+    return frozenset(ip for ip in ips if config.localhost_node_ports or not is_loopback(ip))
+
+
 def _interface_ips(family: Family, facts: KernelFacts) -> list[str]:
     return _parse_for_family(family, [cidr.partition("/")[0] for cidr in facts.addresses], parse_ip)
 

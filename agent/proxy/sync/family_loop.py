@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from agent.addresses import is_loopback
 from agent.errors import KernelError, LeftoverError
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.health_check_ports import HealthCheckPortState
@@ -107,8 +106,6 @@ class FamilyLoop:
 
     def set_node_port_ips(self, ips: frozenset[str]) -> None:
         """Tell the observers of ``destinations`` which IPs node ports are served on."""
-        if not self.syncer.node.localhost_node_ports:
-            ips = frozenset(ip for ip in ips if not is_loopback(ip))
         before, self.destinations.node_ips = self.destinations.node_ips, ips
         if ips != before and self.is_synced:  # otherwise, the first sync reports the IPs
             # Flows to a new IP have bypassed its node ports, and those to a former IP still use

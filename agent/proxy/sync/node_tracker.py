@@ -17,6 +17,7 @@ from agent.proxy.state.node import (
     node_config,
     node_port_ips,
     node_problems,
+    open_node_port_ips,
 )
 from agent.proxy.state.store import StoreChange, join
 from agent.proxy.sync import events
@@ -91,9 +92,8 @@ class NodeTracker:
 
         # The store needs these IPs to detect conflicts: one Service's external IP and port can be
         # the same as a node IP and another Service's node port.
-        port_ips = node_port_ips(config, facts)
-        change = self.store.set_node_ips(family.name, port_ips)
-        family.set_node_port_ips(frozenset(port_ips))
+        change = self.store.set_node_ips(family.name, node_port_ips(config, facts))
+        family.set_node_port_ips(open_node_port_ips(config, facts))
         if change.families:
             self.report(events.ObjectsChanged(Kind.SERVICE, change.families))
 

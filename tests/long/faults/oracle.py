@@ -16,7 +16,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from agent import logs
-from agent.addresses import Family, is_loopback
+from agent.addresses import Family
 from agent.diagnostics.render import render_rules
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.failover import elements
@@ -40,7 +40,7 @@ from agent.proxy.state.node import (
     NodeSettings,
     node_config,
     node_info,
-    node_port_ips,
+    open_node_port_ips,
 )
 from agent.proxy.state.store import DesiredState, Store
 from tests.support.fakes.store import BY_KIND
@@ -165,11 +165,7 @@ class Oracle:
         for family in settings.families:
             node = node_config(family, settings.node, info, facts)
             destinations = Destinations()
-            destinations.node_ips = frozenset(
-                ip
-                for ip in node_port_ips(node, facts)
-                if node.localhost_node_ports or not is_loopback(ip)
-            )
+            destinations.node_ips = open_node_port_ips(node, facts)
             destinations.update(store, node)
             present = self._node.call(FailoverTable(family).elements)
             expected = elements.all_elements(destinations, settings.failover, present)

@@ -155,3 +155,20 @@ def test_manifests_without_a_service_are_reported(tmp_path: Path) -> None:
     assert result.exit_code == 0
     assert "the manifests contain no Services\n" in result.stderr
     assert ":KUBE-SERVICES" in result.stdout
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_the_failover_table_has_loopback_only_if_node_ports_are_open_there(
+    tmp_path: Path, *, is_open: bool
+) -> None:
+    ports = [{"name": "http", "port": 80, "nodePort": 30080}]
+    service = WEB | {"spec": WEB["spec"] | {"type": "NodePort", "ports": ports}}
+    flags = [
+        f"--manifests={write(tmp_path / 'web.yaml', service)}",
+        f"--iptables-localhost-nodeports={is_open}",
+    ]
+
+    result = CliRunner().invoke(cli, ["render", "--failover-table", "--node-name=n", *flags])
+
+    assert result.exit_code == 0
+    assert ("127.0.0.1" in result.stdout) is is_open
