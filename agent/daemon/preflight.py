@@ -15,13 +15,14 @@ from agent.errors import (
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import (
     ROUTE_LOCALNET,
-    node_ports_in_ephemeral_range,
+    ephemeral_ports,
 )
 from agent.migration import mode_differences
 from agent.modes import configured_mode
 from agent.proxy.config.settings import node_settings
 from agent.proxy.kernel_facts import FactsReader
 from agent.proxy.prepare_node import prepare_node
+from agent.proxy.state.node import NODE_PORTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
@@ -113,7 +114,7 @@ def write_kernel_settings(
         A reader for the sysctls and node IPs that the rules depend on. If ``route_localnet``
             couldn't be enabled, the reader reports that node ports on localhost are unavailable.
     """
-    if shared := node_ports_in_ephemeral_range():
+    if shared := ephemeral_ports(NODE_PORTS):
         log.warning(
             "ephemeral port range overlaps the node port range; outgoing connections may fail",
             ports=len(shared),

@@ -1,4 +1,4 @@
-"""Read and set the sysctls and module parameters that the proxy depends on.
+"""Read and set sysctls and module parameters.
 
 A setting is only written if its value has to change. A failed write is reported in a
 ``SysctlResult`` rather than raised: ``/proc/sys`` is often read-only in a container, and the node
@@ -13,21 +13,19 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from agent.errors import KernelError, as_kernel_error
+from agent.errors import as_kernel_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterable, Iterator
 
 #: A sysctl's name is its path relative to this directory, such as ``net/ipv4/ip_forward``.
 ROOT = Path("/proc/sys")
 TCP_BE_LIBERAL = "net/netfilter/nf_conntrack_tcp_be_liberal"
-#: Required for node ports on 127.0.0.1. Without it, the kernel drops replies to a loopback IP.
+#: Lets packets from and to 127.0.0.0/8 use other interfaces than lo, as they do after DNAT.
 ROUTE_LOCALNET = "net/ipv4/conf/all/route_localnet"
 #: Outgoing connections pick their source port from this range, skipping the reserved ports.
 LOCAL_PORTS = "net/ipv4/ip_local_port_range"
 RESERVED_PORTS = "net/ipv4/ip_local_reserved_ports"
-#: The API server's default ``--service-node-port-range``. A node can't query the actual range.
-NODE_PORTS = range(30000, 32768)
 
 
 class SysctlResult(NamedTuple):
@@ -41,7 +39,7 @@ class SysctlResult(NamedTuple):
 
 
 class DesiredSetting(NamedTuple):
-    """A value that the configuration asks for."""
+    """A value that a setting should have."""
 
     name: str  # as in ``SysctlResult``
     value: int
@@ -62,6 +60,11 @@ def read_int(name: str) -> int | None:
         return None
 
 
+def is_writable(name: str) -> bool:
+    """Return whether a setting exists, and this process may change it."""
+    return os.access(ROOT / name, os.W_OK)
+
+
 def routes_localnet() -> bool:
     """Return whether ``route_localnet`` is on for ``all``, ``default`` or any interface but lo."""
     settings = ROOT.glob("net/ipv4/conf/*/route_localnet")
@@ -69,28 +72,6 @@ def routes_localnet() -> bool:
         return any(read_int(str(path)) for path in settings if path.parent.name != "lo")
     except OSError:  # an interface was deleted during the scan
         return bool(read_int(ROUTE_LOCALNET))
-
-
-def enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
-    """Enable node ports on 127.0.0.1 without exposing other loopback services (CVE-2020-8558).
-
-    With ``route_localnet``, the kernel accepts packets that other machines send to loopback IPs.
-    ``write_guard`` must install a rule that drops them. The agent's first sync of Service rules
-    installs the same rule, but may happen much later, and the node would be exposed until then.
-
-    ``write_guard`` is only called if the sysctl is about to be changed. If it fails, the sysctl is
-    left alone and the result is ``refused``.
-    """
-    value = read_int(ROUTE_LOCALNET)
-    if value != 1 and os.access(ROOT / ROUTE_LOCALNET, os.W_OK):
-        try:
-            write_guard()
-        except KernelError as error:
-            reason = f"cannot write the rule that protects loopback services: {error}"
-            return SysctlResult(
-                name=ROUTE_LOCALNET, wanted=1, before=value, result="refused", reason=reason
-            )
-    return ensure(ROUTE_LOCALNET, 1)
 
 
 def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:
@@ -126,17 +107,17 @@ def tcp_timeouts() -> dict[str, int]:
         return {path.name.removeprefix(prefix): int(path.read_text("ascii")) for path in paths}
 
 
-def node_ports_in_ephemeral_range() -> list[int]:
-    """Return the ports in ``NODE_PORTS`` that the kernel may also pick as ephemeral source ports.
+def ephemeral_ports(candidates: Iterable[int]) -> list[int]:
+    """Return those of ``candidates`` that the kernel may pick as a connection's source port.
 
-    Returns an empty list if the sysctls can't be read, since the result is only used for a warning.
+    Returns an empty list if the sysctls can't be read.
     """
     try:
         first, last = map(int, (ROOT / LOCAL_PORTS).read_text("ascii").split())
         reserved = set(_parse_port_list((ROOT / RESERVED_PORTS).read_text("ascii")))
     except (OSError, ValueError):
         return []
-    return [port for port in NODE_PORTS if first <= port <= last and port not in reserved]
+    return [port for port in candidates if first <= port <= last and port not in reserved]
 
 
 def _parse_port_list(text: str) -> Iterator[int]:

@@ -12,7 +12,9 @@ from agent.linux.sysctl import (
     ROUTE_LOCALNET,
     TCP_BE_LIBERAL,
     DesiredSetting,
-    enable_route_localnet,
+    SysctlResult,
+    ensure,
+    is_writable,
     read_int,
     routes_localnet,
 )
@@ -21,9 +23,8 @@ from agent.proxy.conntrack.settings import apply_conntrack, desired_conntrack
 from agent.proxy.state.node import needs_route_localnet
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
-    from agent.linux.sysctl import SysctlResult
     from agent.proxy.config.settings import Config
     from agent.proxy.mode import ProxyMode
 
@@ -49,13 +50,35 @@ def prepare_node(
         with contextlib.suppress(KernelError):
             mode.write_loopback_guard()
     if _serves_localhost(config, families):
-        results.append(enable_route_localnet(mode.write_loopback_guard))
+        results.append(_enable_route_localnet(mode.write_loopback_guard))
 
     # The conntrack sysctls don't exist until the module is loaded.
     if read_int(TCP_BE_LIBERAL) is None:
         with contextlib.suppress(KernelError):  # each setting is then reported as refused
             conntrack.load_module()
     return results + apply_conntrack(config.conntrack)
+
+
+def _enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
+    """Enable node ports on 127.0.0.1 without exposing other loopback services (CVE-2020-8558).
+
+    With ``route_localnet``, the kernel accepts packets that other machines send to loopback IPs.
+    ``write_guard`` must install a rule that drops them. The agent's first sync of Service rules
+    installs the same rule, but may happen much later, and the node would be exposed until then.
+
+    ``write_guard`` is only called if the sysctl is about to be changed. If it fails, the sysctl is
+    left alone and the result is ``refused``.
+    """
+    value = read_int(ROUTE_LOCALNET)
+    if value != 1 and is_writable(ROUTE_LOCALNET):
+        try:
+            write_guard()
+        except KernelError as error:
+            reason = f"cannot write the rule that protects loopback services: {error}"
+            return SysctlResult(
+                name=ROUTE_LOCALNET, wanted=1, before=value, result="refused", reason=reason
+            )
+    return ensure(ROUTE_LOCALNET, 1)
 
 
 def _serves_localhost(config: Config, families: Collection[Family]) -> bool:

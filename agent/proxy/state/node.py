@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 #: The taint that the cluster autoscaler puts on a node that it is about to delete.
 TO_BE_DELETED = "ToBeDeletedByClusterAutoscaler"
+#: The API server's default ``--service-node-port-range``. A node can't query the actual range.
+NODE_PORTS = range(30000, 32768)
 #: Keywords allowed in ``nodePortAddresses`` (KEP-6032). ``primary`` means the node's primary IP in
 #: each family.
 PRIMARY = "primary"
