@@ -24,8 +24,8 @@ from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import Destination, DestinationKind, matching_ports
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.errors import InspectionError
-from agent.linux.interface_addresses import list_node_addresses
 from agent.linux.nft.chain import MAX_COMMENT
+from agent.proxy.node_addresses import list_node_addresses
 from agent.report.checks.findings import Finding, repeated_findings
 from agent.text import group_by, unique
 

@@ -26,14 +26,11 @@ from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, DestinationKind
 from agent.diagnostics.top.failover import ejected_endpoints
-from agent.linux.interface_addresses import (
-    CILIUM_INTERFACE,
-    has_interface,
-    list_node_addresses,
-    port_without_hairpin,
-)
+from agent.linux.interface_addresses import has_interface
+from agent.linux.pod_links import port_without_hairpin
 from agent.linux.routes import egress_interface, egress_interfaces, source_ip_for
 from agent.linux.sysctl import read_int
+from agent.proxy.node_addresses import CILIUM_INTERFACE, list_node_addresses
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.checks.kernel_settings import (
     BRIDGE_SETTINGS,

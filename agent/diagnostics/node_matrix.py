@@ -20,9 +20,10 @@ from agent.diagnostics.probe.model import MAX_ENDPOINTS, Batch, Connection, Orig
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.linux.interface_addresses import list_node_addresses, pod_interfaces, pod_networks
+from agent.linux.pod_links import pod_interfaces, pod_networks
 from agent.linux.route_table import list_routes
 from agent.linux.routes import egress_interfaces
+from agent.proxy.node_addresses import list_node_addresses
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:

@@ -30,11 +30,12 @@ from agent.errors import (
     NetlinkError,
 )
 from agent.linux import ip_sets
-from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface, list_addresses
+from agent.linux.interface_addresses import has_interface, list_addresses
 from agent.linux.netlink import FAMILIES
 from agent.linux.pyroute2_query import query
 from agent.migration.ipvs_addresses import reasons_to_keep
 from agent.proxy.ipvs_sets import ipvs_set_names
+from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.state.node import NODE_PORTS
 from agent.proxy.sync.takeover import Leftover
 

@@ -19,18 +19,14 @@ from typing import TYPE_CHECKING, Any
 from pyroute2 import IPRoute, NetlinkError
 
 from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, Route
-from agent.linux.interface_addresses import (
-    IPVS_INTERFACE,
-    InterfaceAddress,
-    list_addresses,
-    list_node_addresses,
-)
+from agent.linux.interface_addresses import InterfaceAddress, list_addresses
 from agent.linux.listeners import list_listeners
 from agent.linux.netlink import FAMILIES
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes
 from agent.linux.routes import source_ip_for
 from agent.linux.sysctl import read_int
+from agent.proxy.node_addresses import IPVS_INTERFACE, list_node_addresses
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:

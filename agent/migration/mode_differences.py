@@ -10,7 +10,7 @@ from agent.errors import (
     KernelError,
     LeftoverError,
 )
-from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
+from agent.linux.interface_addresses import has_interface
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import (
     TCP_BE_LIBERAL,
@@ -18,6 +18,7 @@ from agent.linux.sysctl import (
 )
 from agent.migration import ipvs_addresses
 from agent.migration.leftovers import list_unused
+from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.state.model import Proxy
 
 if TYPE_CHECKING:

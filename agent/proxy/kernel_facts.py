@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from agent import logs
 from agent.errors import KernelError
-from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface, node_cidrs
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
+from agent.proxy.node_addresses import read_node_addresses
 from agent.proxy.state.node import KernelFacts
 
 
@@ -46,9 +46,9 @@ class FactsReader:
         The usual cause is a lack of file descriptors, which would make every sysctl look unset.
         """
         try:
-            self._last = read_facts(
-                node_cidrs(), localnet=self._localnet, has_service_ips=has_interface(IPVS_INTERFACE)
-            )
+            own, has_service_ips = read_node_addresses()
+            cidrs = tuple(sorted({address.cidr for address in own}))
+            self._last = read_facts(cidrs, localnet=self._localnet, has_service_ips=has_service_ips)
         except KernelError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
         return self._last

@@ -23,12 +23,14 @@ from agent.diagnostics.probe.packets import RST
 from agent.diagnostics.probe.table import CHECKPOINTS
 from agent.diagnostics.probe.trace import DROP, QUEUE, STOLEN
 from agent.errors import KernelError, NetlinkError
-from agent.linux.interface_addresses import interface_names, list_node_addresses, pod_interfaces
+from agent.linux.interface_addresses import interface_names
 from agent.linux.listeners import has_listener
 from agent.linux.nftables_netlink import IPTABLES_TABLES
+from agent.linux.pod_links import pod_interfaces
 from agent.linux.pyroute2_query import query
 from agent.linux.subprocess_runner import find
 from agent.linux.sysctl import read_int
+from agent.proxy.node_addresses import list_node_addresses
 from agent.proxy.state.model import TRACE_TABLE
 from agent.text import truncate
 

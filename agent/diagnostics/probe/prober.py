@@ -20,10 +20,11 @@ from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
 from agent.diagnostics.probe.trace import DROP, TraceSocket
 from agent.errors import KernelError, RestoreError
 from agent.failover.packets import SYN
-from agent.linux.interface_addresses import list_node_addresses, pod_interfaces
 from agent.linux.nft.runner import NftRunner
+from agent.linux.pod_links import pod_interfaces
 from agent.linux.routes import egress_interfaces, source_ip_for
 from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.proxy.node_addresses import list_node_addresses
 from agent.proxy.state.model import TRACE_TABLE
 from agent.text import unique
 

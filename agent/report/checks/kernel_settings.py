@@ -11,7 +11,7 @@ import ipaddress
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.linux.interface_addresses import pod_networks
+from agent.linux.pod_links import pod_networks
 from agent.linux.routes import egress_interface, egress_interfaces, is_source_accepted
 from agent.linux.sysctl import read_int
 from agent.proxy.conntrack.settings import HASH_SIZE

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.errors import KernelError
-from agent.linux.interface_addresses import CILIUM_INTERFACE, has_interface
+from agent.linux.interface_addresses import has_interface
 from agent.linux.routes import egress_interfaces
+from agent.proxy.node_addresses import CILIUM_INTERFACE
 from agent.proxy.sync.events import CiliumFound, KernelChecked
 from agent.report.checks.affinity import check_affinity
 from agent.report.checks.findings import Finding, FindingKind, repeated_findings

@@ -13,7 +13,7 @@ from agent.errors import (
     PrivilegeError,
     UnsupportedFamilyError,
 )
-from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
+from agent.linux.interface_addresses import has_interface
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.service_chains import DispatchChain
@@ -32,6 +32,7 @@ from agent.proxy.iptables.sync.removal import (
     is_services_chain,
 )
 from agent.proxy.iptables.syntax.save_parser import parse_save
+from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.sync.takeover import CleanupResult
 from agent.proxy.sync.transactions import TransactionWriter
 from agent.text import pluralize

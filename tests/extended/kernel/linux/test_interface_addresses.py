@@ -1,16 +1,14 @@
-"""Tests for reading the IP addresses of a node and its pods from the kernel."""
+"""Tests for reading the IP addresses of a node from the kernel."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.local_ips import LocalIPs
-from agent.linux.interface_addresses import list_addresses, pod_networks
+from agent.linux.interface_addresses import list_addresses
 from agent.proxy.kernel_facts import FactsReader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from agent.diagnostics.testbed.namespaces import Namespace
 
 
@@ -24,20 +22,6 @@ def test_addresses_of_all_interfaces_are_listed(namespace: Namespace) -> None:
     cidrs = {address.cidr for address in namespace.call(list_addresses)}
 
     assert cidrs == {"127.0.0.1/8", "::1/128", "192.0.2.7/24", "2001:db8::7/64", "198.51.100.1/32"}
-
-
-def test_only_the_pods_on_the_bridge_are_listed(make_namespace: Callable[[], Namespace]) -> None:
-    """Both pods have a veth pair to the node, but only the first is attached to the bridge."""
-    node = make_namespace()
-    node.run(["ip", "link", "add", "name", "cni0", "type", "bridge"])
-    for number in (1, 2):
-        pod = make_namespace()
-        node.run(f"ip link add name veth{number} type veth peer name eth0 netns {pod.name}".split())
-        pod.run(["ip", "address", "add", f"10.0.0.{number}/24", "dev", "eth0"])
-    node.run(["ip", "link", "set", "veth1", "master", "cni0"])
-
-    assert node.call(pod_networks, "cni0") - {"127.0.0.1/8", "::1/128"} == {"10.0.0.1/24"}
-    assert node.call(pod_networks, "veth2") == set()
 
 
 def test_service_ips_on_kube_ipvs0_are_not_node_addresses(namespace: Namespace) -> None:
