@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
-from agent.errors import KernelError, NetlinkError
+from agent.errors import KernelError, NetlinkError, as_kernel_error
 from agent.linux.netlink import (
     FAMILIES,
     NetlinkSocket,
@@ -91,8 +91,9 @@ def usages(prefix: str) -> dict[str, SetUsage]:
 
 
 def _list(flags: int, prefix: str) -> Iterator[dict[int, bytes]]:
-    if not (_HAS_CREATED.is_set() or _MODULE.exists()):
-        return
+    with as_kernel_error("listing IP sets"):
+        if not (_HAS_CREATED.is_set() or _MODULE.exists()):
+            return
     body = _PROTOCOL + _number(_FLAGS, flags)
     with NetlinkSocket() as channel:
         dump = channel.dump_all("listing IP sets", 0, _LIST, body)

@@ -1,6 +1,5 @@
 """Create and read nfacct counters: named packet counters that iptables updates with ``-m nfacct``.
 
-Whether iptables supports the match is detected by ``agent.proxy.iptables.kernel.iptables.probe``.
 The message format is defined in ``linux/netfilter/nfnetlink_acct.h``.
 """
 

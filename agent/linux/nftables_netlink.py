@@ -68,6 +68,7 @@ _CHAIN_HOOK = 4
 _CHAIN_POLICY = 5
 _CHAIN_USE = 6
 _NF_DROP = bytes(4)
+_POLICY_HEADER = attribute(_CHAIN_POLICY, _NF_DROP).removesuffix(_NF_DROP)
 _RULE_TABLE = 1
 _RULE_CHAIN = 2
 _RULE_HANDLE = 3
@@ -186,8 +187,8 @@ def has_active_rules(family: Family, table: str) -> bool:
     """Return whether a table exists, isn't dormant, and has at least one rule in a base chain."""
     if active_table_handle(family, table) is None:
         return False
-    # Don't decode the chains of iptables mode, of which every Service has several.
-    chains = (values(message) for message in _dump_chains(family) if b"KUBE-" not in message)
+    # Only base chains have a policy. Don't decode the others, of which there can be thousands.
+    chains = (values(message) for message in _dump_chains(family) if _POLICY_HEADER in message)
     return any(
         jumps(family, table, decode_string(chain[_CHAIN_NAME]))
         for chain in chains

@@ -1,7 +1,7 @@
 """Read and write the elements of nftables sets and maps over netlink.
 
 This bypasses the nft binary, which starts by reading the chains of all tables. That alone can take
-longer than syncing a Service. Only keys and values made up of IPs and ports are supported.
+longer than the change itself. Only keys and values made up of IPs and ports are supported.
 
 Everything that takes a socket raises KernelError if a request fails. The message format is defined
 in ``linux/netfilter/nf_tables.h``.

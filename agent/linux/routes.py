@@ -1,8 +1,7 @@
 """Look up individual routes in the kernel, like ``ip route get``.
 
-Lookups by destination IP use our own netlink client. A full audit looks up thousands of
-endpoints, which would take seconds with pyroute2. The message
-format is defined in ``linux/rtnetlink.h``.
+Lookups by destination IP use our own netlink client. Thousands of them would take seconds with
+pyroute2. The message format is defined in ``linux/rtnetlink.h``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A base class for background threads that run a task repeatedly, within a CPU budget.
 
-Workers compete with rule syncs for the GIL. After each run of its task (a *step*), a worker
+Workers compete with the main thread for the GIL. After each run of its task (a *step*), a worker
 therefore sleeps in proportion to the CPU time it used, no matter how often it is woken.
 """
 

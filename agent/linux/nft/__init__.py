@@ -1,1 +1,1 @@
-"""Run the ``nft`` binary and parse its output, for nftables mode, failover and the diagnostics."""
+"""Run the ``nft`` binary and parse its output."""

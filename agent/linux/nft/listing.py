@@ -1,4 +1,4 @@
-"""Parse ``nft list table`` output, so that it can be compared with the rules that onenth writes.
+"""Parse ``nft list table`` output, so that it can be compared with the rules as written.
 
 nft doesn't print a rule the way it was written: ``0x4000`` becomes ``0x00004000``, ``3600s``
 becomes ``1h``, and a single-element set loses its braces. ``canonical`` removes these differences.
@@ -104,7 +104,7 @@ class Listing:
 def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:
     """Yield ``(key, value, packet count)`` for each element of a set or map.
 
-    Elements that expire, such as the client IPs recorded for session affinity, are skipped.
+    Elements that expire, such as those that packets have added, are skipped.
     """
     elements = body.partition("elements = { ")[2].rpartition(" }")[0]
     if not elements:

@@ -147,10 +147,10 @@ def cause_of(status: int, stderr: str) -> Cause:
     """Classify an nft failure from its exit status and stderr.
 
     ``RestoreErrorKind.INPUT`` is reserved for rejected commands. Callers may react to it by leaving
-    out a Service's rules, which would be the wrong response to any other failure.
+    out those commands, which would be the wrong response to any other failure.
     """
-    # nft echoes rejected commands, so stderr can contain tenant-chosen Service names. A tenant
-    # still can't fake an error, because no valid name contains the error phrases matched below.
+    # nft echoes rejected commands, so stderr can contain names that users have chosen. Callers must
+    # keep the phrases matched below out of those, as a name without spaces does.
     if cause := find_cause(status, stderr):
         return cause
     if _NOT_PERMITTED in stderr:
