@@ -11,7 +11,7 @@ from agent.daemon.full_audit import FullAudit
 from agent.daemon.reporting import Reporting, health_timeout
 from agent.daemon.shutdown import CancellableRunner, Signals
 from agent.daemon.watchdog import Watchdog
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import cpu_seconds_with_children
 from agent.migration.leftovers import list_leftovers
 from agent.modes import installed_rules
@@ -71,7 +71,7 @@ class Components:
 
         addresses = address_policy(config, client.addresses() if client else ())
         self._store = Store(node.settings.name, addresses, algorithm_policy(config))
-        self._ruleset = Ruleset()
+        self._ruleset = RulesetPoller()
         cleanups.callback(self._ruleset.close)
         self.watchdog = Watchdog(max(health_timeout(config), _MIN_HANG_SECONDS))
         cleanups.callback(self.watchdog.close)

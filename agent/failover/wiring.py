@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from agent.failover.sets import SetKey
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
     from agent.linux.worker import Worker
     from agent.proxy.cluster.client import Client
@@ -72,7 +72,7 @@ class FailoverComponents:
         *,
         client: Client | None,
         runner: Runner,
-        ruleset: Ruleset,
+        ruleset: RulesetPoller,
         metrics: Metrics,
         report: ReportEvent,
         submit: Callable[[WorkerEvent | None], None],

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from agent.linux.nftables_outline import TableOutline
 
 
-class Ruleset:
+class RulesetPoller:
     """Counts commits, and reads the outline of tables. Not thread-safe.
 
     The kernel has one counter for all tables, the *generation ID*, so the whole agent shares one

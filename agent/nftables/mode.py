@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from agent.addresses import Family
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.mode import Capabilities
     from agent.proxy.state.model import NodeConfig
@@ -73,7 +73,7 @@ class NftablesMode:
         return facts
 
     def syncer(
-        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: Ruleset
+        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: RulesetPoller
     ) -> NftablesSyncer:
         """Create the syncer for ``node.family``."""
         kernel = program.Nft(node.family, runner, ruleset)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from agent.addresses import Family
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.state.model import NodeConfig
     from agent.proxy.state.node import KernelFacts
@@ -91,7 +91,7 @@ class ProxyMode(Protocol):
         """
 
     def syncer(
-        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: Ruleset
+        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: RulesetPoller
     ) -> FamilySyncer:
         """Create the syncer, which keeps the kernel's rules for ``node.family`` up to date.
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.kernel.program import Nft
 from agent.nftables.rules.table_content import DesiredTable
@@ -69,7 +69,7 @@ class EmptyTestbed:
         lock = {"XTABLES_LOCKFILE": str(Path(self._directory.name, "lock"))}
         self.environment = dict(os.environ) | lock
         self.runner = SubprocessRunner(self.environment)
-        self.ruleset = Ruleset()
+        self.ruleset = RulesetPoller()
         self.kernel = Iptables(
             self.tool,
             Family.V4,

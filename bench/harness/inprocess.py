@@ -47,7 +47,7 @@ from tests.support.fakes.controller_harness import FakeLeftovers
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.cluster.source import Event
     from agent.proxy.config.settings import Config
@@ -71,7 +71,7 @@ class FailoverSetup(NamedTuple):
 
     level: FailoverLevel
     runner: Runner
-    ruleset: Ruleset
+    ruleset: RulesetPoller
 
     def config(self) -> Config:
         """Return the agent's default configuration with ``failover`` set to ``level``."""

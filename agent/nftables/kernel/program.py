@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from agent.linux.nftables_outline import TableOutline
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
 
 #: The timeout for a listing in the background. nft starts over whenever anyone commits a change, so
@@ -84,7 +84,7 @@ class Nft:
     Methods that read from the kernel raise KernelError on failure.
     """
 
-    def __init__(self, family: Family, runner: Runner, ruleset: Ruleset) -> None:
+    def __init__(self, family: Family, runner: Runner, ruleset: RulesetPoller) -> None:
         self.commits = ruleset
         self._nft = NftRunner(runner)
         self._table = f"{family.nft_name} {TABLE}"

@@ -29,7 +29,7 @@ from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.config.settings import Config
     from agent.proxy.state.model import NodeConfig
@@ -146,7 +146,7 @@ class IptablesMode:
         return True
 
     def syncer(
-        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: Ruleset
+        self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: RulesetPoller
     ) -> IptablesSyncer:
         """Create the syncer that programs the chains for ``node.family`` in the chosen backend."""
         kernel = Iptables(self.tool(), node.family, runner=runner, ruleset=ruleset)

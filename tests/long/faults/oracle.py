@@ -24,7 +24,7 @@ from agent.failover import rules as failover_rules
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.sets import STATIC_SETS
 from agent.linux.nftables_netlink import HOOKS
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes import configured_mode
@@ -193,7 +193,7 @@ def differences_from_first_sync(
 
     def sync() -> None:
         mode.probe()
-        with contextlib.closing(Ruleset()) as ruleset:
+        with contextlib.closing(RulesetPoller()) as ruleset:
             syncer = mode.syncer(node, SubprocessRunner(), contextlib.nullcontext, ruleset)
             with contextlib.closing(syncer):
                 syncer.sync(store)

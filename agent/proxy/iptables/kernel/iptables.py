@@ -51,7 +51,7 @@ from agent.text import truncate
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    from agent.linux.ruleset import Ruleset
+    from agent.linux.ruleset import RulesetPoller
     from agent.linux.subprocess_runner import Runner, ToolResult
 
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
@@ -116,7 +116,7 @@ class Iptables:
         runner: Runner,
         lock_wait: int = 5,  # seconds to wait for the xtables lock (legacy only)
         timeout: float = TIMEOUT,
-        ruleset: Ruleset | None = None,  # only needed to notice other programs' commits
+        ruleset: RulesetPoller | None = None,  # only needed to notice other programs' commits
     ) -> None:
         self.tool = tool
         self.family = family

@@ -17,7 +17,7 @@ from agent.addresses import Family
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
 from agent.failover.wiring import FailoverComponents
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.ejection import NodeState
@@ -68,7 +68,7 @@ class Node(contextlib.ExitStack):
             [Family.V4],
             client=None,
             runner=SubprocessRunner(),
-            ruleset=self.enter_context(contextlib.closing(Ruleset())),
+            ruleset=self.enter_context(contextlib.closing(RulesetPoller())),
             metrics=Metrics([Family.V4]),
             report=lambda _event: None,
             submit=self.events.put,

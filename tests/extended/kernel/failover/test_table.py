@@ -28,7 +28,7 @@ from agent.failover import elements, rules, sets
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.state.model import FailoverLevel
 from tests.support import objects, programs
@@ -247,7 +247,7 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
         service = cluster.service(endpoints)
         plain = cluster.service(cluster.endpoints(2))
         cluster.select(service, refusing)
-        table = TableWriter(Family.V4, SubprocessRunner(), Ruleset(), lambda: None)
+        table = TableWriter(Family.V4, SubprocessRunner(), RulesetPoller(), lambda: None)
         cluster.callback(table.close)
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
@@ -271,7 +271,7 @@ def test_rules_report_a_full_set_that_hides_a_stalled_connection(name: str) -> N
     with FailoverCluster(NFTABLES, "eject") as cluster:
         (dead,) = cluster.endpoints(1)
         service = cluster.service([dead])
-        table = TableWriter(Family.V4, SubprocessRunner(), Ruleset(), lambda: None)
+        table = TableWriter(Family.V4, SubprocessRunner(), RulesetPoller(), lambda: None)
         cluster.callback(table.close)
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.addresses import Family
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.kernel.program import Nft
 from agent.nftables.rules.table_content import DesiredTable
@@ -34,9 +34,9 @@ CASE_STRIDE = 20
 
 
 @pytest.fixture
-def ruleset() -> Iterator[Ruleset]:
+def ruleset() -> Iterator[RulesetPoller]:
     """Return a ruleset that opens its socket in the namespace where it is first used."""
-    with contextlib.closing(Ruleset()) as ruleset:
+    with contextlib.closing(RulesetPoller()) as ruleset:
         yield ruleset
 
 
@@ -64,7 +64,7 @@ def test_recorded_cluster_states_have_no_drift(namespace: Namespace) -> None:
     assert different == {}
 
 
-def test_every_element_can_be_looked_up(namespace: Namespace, ruleset: Ruleset) -> None:
+def test_every_element_can_be_looked_up(namespace: Namespace, ruleset: RulesetPoller) -> None:
     """Polls take an element that they can't find for a flush."""
 
     def not_found(rules: DesiredTable) -> list[tuple[str, str]]:
@@ -88,7 +88,7 @@ def test_no_algorithm_causes_drift(
     assert drift_after(namespace, rules, rules.full_sync_commands()) == []
 
 
-def synced(updates: TableUpdates, ruleset: Ruleset) -> NftablesSyncer:
+def synced(updates: TableUpdates, ruleset: RulesetPoller) -> NftablesSyncer:
     """Write the table in the current network namespace."""
     kernel = Nft(Family.V4, SubprocessRunner(), ruleset)
     syncer = NftablesSyncer(DesiredTable(updates.rules.node), kernel, time.monotonic)
@@ -97,7 +97,7 @@ def synced(updates: TableUpdates, ruleset: Ruleset) -> NftablesSyncer:
 
 
 def test_a_sync_that_adds_elements_does_not_hide_a_flush(
-    namespace: Namespace, ruleset: Ruleset
+    namespace: Namespace, ruleset: RulesetPoller
 ) -> None:
     updates = TableUpdates()
     updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
@@ -111,7 +111,7 @@ def test_a_sync_that_adds_elements_does_not_hide_a_flush(
 
 
 def test_repairing_one_chain_does_not_adopt_a_copy_that_was_restored_meanwhile(
-    namespace: Namespace, ruleset: Ruleset
+    namespace: Namespace, ruleset: RulesetPoller
 ) -> None:
     updates = TableUpdates()
     syncer = namespace.call(synced, updates, ruleset)

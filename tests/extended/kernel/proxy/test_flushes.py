@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.modes import configured_mode
 from agent.proxy.config.click_options import default_config
@@ -79,7 +79,7 @@ class Node:
 @pytest.fixture
 def start(namespace):
     with (
-        contextlib.closing(Ruleset()) as ruleset,
+        contextlib.closing(RulesetPoller()) as ruleset,
         mock.patch("agent.proxy.sync.drift.sample_size", return_value=0),
         mock.patch("agent.proxy.iptables.sync.audit.sample_size", return_value=0),
     ):

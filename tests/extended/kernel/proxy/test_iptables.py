@@ -20,7 +20,7 @@ from agent.errors import (
     ToolTimeoutError,
 )
 from agent.linux.netlink import NetlinkSocket
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables, probe
 from agent.proxy.iptables.kernel.save_by_chain import UNREADABLE
@@ -71,7 +71,7 @@ def test_restored_rules_are_read_back(iptables: Iptables, namespace: Namespace) 
 def test_batches_are_smaller_for_a_second_after_another_program_commits(
     namespace: Namespace,
 ) -> None:
-    ruleset = Ruleset()
+    ruleset = RulesetPoller()
     tool = installed_tool(Backend.NFT)
     iptables = Iptables(tool, Family.V4, runner=NamespaceRunner(namespace), ruleset=ruleset)
 

@@ -24,7 +24,7 @@ from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import RuleReader, detect_reader
 from agent.diagnostics.render import render_rules
 from agent.linux.netlink import NetlinkSocket
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.leftovers import list_leftovers
 from agent.modes import MODES, configured_mode, installed_rules
@@ -75,7 +75,7 @@ class Node:
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
         self.settings = node_config(V4, node_settings(self.config), NodeInfo(ips=(NODE_IP,)), facts)
-        self.ruleset = Ruleset()
+        self.ruleset = RulesetPoller()
         self.syncer = self.call(
             lambda: self.mode.syncer(
                 self.settings, SubprocessRunner(), contextlib.nullcontext, self.ruleset

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.errors import CpuTimeoutError, RestoreError
-from agent.linux.ruleset import Ruleset
+from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 from agent.modes import MODES, configured_mode
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
@@ -87,7 +87,7 @@ class SmallBufferNode:
         self.store = Store(NODE)
         for number in range(1, SERVICES + 1):
             self.put(number, range(3))
-        self.ruleset = Ruleset()
+        self.ruleset = RulesetPoller()
         self.syncer = self.new_syncer()
 
     def new_syncer(self) -> FamilySyncer:
