@@ -23,10 +23,10 @@ from agent.diagnostics.programmed import (
     has_affinity,
     shares,
 )
+from agent.diagnostics.readers import nftables_excerpt
 from agent.diagnostics.readers.counters import ChainCounters, TableCounters
 from agent.errors import ReadError
 from agent.linux import nftables_netlink
-from agent.linux.nft import excerpt
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.linux.nft.listing import Listing
 from agent.linux.nft.runner import NftRunner
@@ -166,7 +166,7 @@ class _Excerpt(Table):
         self.has_gaps = False
         self._table = family, chains.TABLE
         self._cluster_ips = functools.cache(
-            lambda: excerpt.ip_set(*self._table, chains.CLUSTER_IPS)
+            lambda: nftables_excerpt.ip_set(*self._table, chains.CLUSTER_IPS)
         )
 
     def is_cluster_ip(self, address: str) -> bool:
@@ -174,19 +174,19 @@ class _Excerpt(Table):
 
     def _verdicts(self, name: str) -> Mapping[str, str]:
         if name not in self.elements:
-            self.elements[name] = excerpt.verdict_map(*self._table, name)
+            self.elements[name] = nftables_excerpt.verdict_map(*self._table, name)
         return self.elements[name]
 
     def _rules(self, chain: str) -> Sequence[str]:
         if chain and chain not in self.chains:
-            self.chains[chain] = excerpt.abridged_rules(*self._table, chain)
+            self.chains[chain] = nftables_excerpt.abridged_rules(*self._table, chain)
             self.has_gaps |= not self.chains[chain]
         return super()._rules(chain)
 
     def _endpoints(self, name: str, keys: Sequence[str]) -> list[str]:
         elements, counters = self.elements.setdefault(name, {}), self.packets.setdefault(name, {})
         if unread := {encode_key(name, key): key for key in keys if key not in elements}:
-            for key, endpoint, packets in excerpt.endpoints(*self._table, name, unread):
+            for key, endpoint, packets in nftables_excerpt.endpoints(*self._table, name, unread):
                 elements[key], counters[key] = endpoint, packets
         endpoints = super()._endpoints(name, keys)
         self.has_gaps |= not all(endpoints)
