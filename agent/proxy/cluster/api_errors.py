@@ -74,12 +74,15 @@ class StatusError(ApiError):
     Attributes:
         status: The HTTP status code, or the code in a watch's ERROR event.
         retry_after: How many seconds the server asked us to wait, or 0 if it didn't say.
+        is_namespace_terminating: Whether it refused to create an object in a namespace that is
+            being deleted. The status is then 403, as for a missing permission.
     """
 
     def __init__(self, status: int, message: str, *, retry_after: float = 0.0) -> None:
         super().__init__(f"{status} {http.client.responses.get(status, '')}: {message}")
         self.status = status
         self.retry_after = retry_after
+        self.is_namespace_terminating = "because it is being terminated" in message
         self.is_denied = status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
         self.watch_end = (
             WatchEndReason.EXPIRED if status == HTTPStatus.GONE else WatchEndReason.ERROR

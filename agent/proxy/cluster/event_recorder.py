@@ -47,7 +47,6 @@ _RETRY_SECONDS = 30.0
 _PERMANENT_FAILURES = frozenset(
     {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.UNPROCESSABLE_ENTITY}
 )
-_TERMINATING = "because it is being terminated"
 
 
 class NodeEvent(msgspec.Struct, frozen=True):
@@ -153,8 +152,8 @@ class EventRecorder:
             client.create_event(body, timeouts=(_TIMEOUT_SECONDS, _TIMEOUT_SECONDS))
         except ApiError as error:
             status = error.status if isinstance(error, StatusError) else 0
-            # The API server also responds with 403 in a namespace that is being deleted.
-            is_needless = status == HTTPStatus.CONFLICT or _TERMINATING in str(error)
+            is_terminating = isinstance(error, StatusError) and error.is_namespace_terminating
+            is_needless = status == HTTPStatus.CONFLICT or is_terminating
             if not is_needless:
                 self._note_failure(event, namespace, status, error)
                 if status not in _PERMANENT_FAILURES:
