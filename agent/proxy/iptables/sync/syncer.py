@@ -300,8 +300,9 @@ class IptablesSyncer(FamilySyncer):
 
     def _dry_run(self, services: Sequence[Key]) -> None:
         ports = [port for key in services for port in self.rules.services.get(key, {}).values()]
-        # iptables-legacy reports a collision with another writer just like a rejected rule, so one
-        # failure isn't enough to blame a Service.
+        # iptables-legacy reports a collision with another writer just like a rejected rule. The
+        # table's size only tells them apart if that writer hasn't undone its change, so one failure
+        # isn't enough to blame a Service.
         attempts = _DRY_RUN_ATTEMPTS if self._kernel.is_legacy and len(services) == 1 else 1
         for table, rules in probe_rules(ports if services else sample_ports(self.node)).items():
             self._check_rules(table, rules, attempts)

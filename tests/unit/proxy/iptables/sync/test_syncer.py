@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 
 from agent.addresses import Family
-from agent.errors import ReadError, RestoreError, RestoreErrorKind
+from agent.errors import CpuTimeoutError, ReadError, RestoreError, RestoreErrorKind
 from agent.proxy.iptables.rules.base_chains import JUMPS
 from agent.proxy.state.model import NodeConfig
 from tests.support.decoded import NODE, endpoint_slice, key, service
@@ -194,6 +196,33 @@ def test_new_node_config_causes_a_full_sync(node: IptablesNode) -> None:
 
 
 # Failures -------------------------------------------------------------------------------------
+
+
+def test_one_failed_dry_run_quarantines_no_service_on_legacy(node: IptablesNode) -> None:
+    """The write and then the Service's first dry run collide with another writer."""
+    node.kernel.is_legacy = True
+    node.store.put_slice(endpoint_slice("10.0.0.2"))
+    attempts = itertools.count()
+    node.kernel.fail_if(
+        lambda text: "10.0.0.2:" in text and next(attempts) < 2, RestoreErrorKind.INPUT
+    )
+
+    with pytest.raises(RestoreError):
+        node.sync()
+
+    assert node.sync().quarantined == {}
+
+
+def test_a_read_that_times_out_after_a_write_blames_no_service(node: IptablesNode) -> None:
+    """A rejected write is followed by a read, to see whether another program has flushed nat."""
+    node.store.put_slice(endpoint_slice("10.0.0.2"))
+    node.kernel.fail_next(1, RestoreErrorKind.INPUT)
+    timeout = mock.patch.object(node.kernel, "read_chains", side_effect=CpuTimeoutError("killed"))
+
+    with timeout, pytest.raises(CpuTimeoutError):
+        node.sync()
+
+    assert node.sync().quarantined == {}
 
 
 @pytest.mark.parametrize(
