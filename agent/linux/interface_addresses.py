@@ -1,6 +1,6 @@
 """List network interfaces and their IP addresses.
 
-Addresses are listed with our own netlink client. Failover polls them every second, and pyroute2 is
+Addresses are listed with our own netlink client. They are polled every second, and pyroute2 is
 too slow to decode one for every pod's veth. The message format is defined in ``linux/if_addr.h``.
 """
 
