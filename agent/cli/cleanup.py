@@ -8,11 +8,11 @@ import click
 
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, Seconds, print_notes
 from agent.errors import HostError, KernelError
-from agent.linux.agent_socket import agent_is_running
 from agent.migration import rollback
 from agent.migration.cleanup import clean
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, kube_proxy_is_running
 from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.report.agent_socket import agent_is_running
 from agent.text import wrap_paragraph
 
 if TYPE_CHECKING:

@@ -29,11 +29,11 @@ from agent.diagnostics.testbed.namespaces import Child, NamespaceError, Tally, i
 from agent.diagnostics.testbed.testbed import Pod, Testbed
 from agent.diagnostics.top.statistics import p_value
 from agent.linux import nftables_netlink
-from agent.linux.local_http import LocalHttpError, fetch
 from agent.linux.subprocess_runner import PYTHON_MODULE, python_environment
 from agent.linux.sysctl import TCP_BE_LIBERAL
 from agent.proxy.cluster.objects import ANNOTATION_FAILOVER
 from agent.proxy.config.click_options import ENV_PREFIX
+from agent.report.http.local_http import LocalHttpError, fetch
 from agent.text import pluralize
 
 if TYPE_CHECKING:

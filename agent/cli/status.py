@@ -17,9 +17,8 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.linux.agent_socket import ask_status
-from agent.linux.local_http import LocalHttpError, fetch, local_url
 from agent.proxy.config.loader import settings_options
+from agent.report.agent_socket import ask_status
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
     FamilyStatus,
@@ -29,6 +28,7 @@ from agent.report.agent_status import (
     family_remedy,
     status_address,
 )
+from agent.report.http.local_http import LocalHttpError, fetch, local_url
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from agent.errors import KernelError, ReadError
-from agent.linux import agent_socket
 from agent.linux.subprocess_runner import cpu_seconds_with_children
 from agent.proxy.sync.controller import STEP_PERIOD
+from agent.report import agent_socket
 from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
 from agent.report.checks.findings import repeated_findings
 from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS

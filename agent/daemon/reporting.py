@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import __version__
-from agent.linux import agent_socket
 from agent.linux.capabilities import missing_capabilities
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
 from agent.modes import installed_rules
 from agent.proxy.cluster.event_recorder import EventRecorder
+from agent.report import agent_socket
 from agent.report.agent_status import status_address
 from agent.report.audit_report import AgentReport, FamilyAudit
 from agent.report.checks.rules_check import find_service_rules

@@ -8,8 +8,6 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from agent.linux.agent_socket import ask_status
-from agent.linux.local_http import LocalHttpError, fetch, local_url
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.config.settings import address_policy
 from agent.proxy.state.external_addresses import (
@@ -18,7 +16,9 @@ from agent.proxy.state.external_addresses import (
     IgnoredAddress,
     is_allowed,
 )
+from agent.report.agent_socket import ask_status
 from agent.report.agent_status import Status, status_address
+from agent.report.http.local_http import LocalHttpError, fetch, local_url
 
 if TYPE_CHECKING:
     from agent.addresses import Family

@@ -13,12 +13,12 @@ import msgspec
 from agent.addresses import Family
 from agent.diagnostics.readers.iptables import other_backend_with_rules
 from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError
-from agent.linux.agent_socket import ask_agent
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_leftovers
 from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
+from agent.report.agent_socket import ask_agent
 from agent.report.audit_report import AgentReport
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition

@@ -7,9 +7,9 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from agent.addresses import bracketed
-from agent.linux.agent_socket import agent_is_running
 from agent.linux.listeners import list_listeners
-from agent.linux.local_http import LocalHttpError, fetch, is_trusted, local_url
+from agent.report.agent_socket import agent_is_running
+from agent.report.http.local_http import LocalHttpError, fetch, is_trusted, local_url
 
 DEFAULT_METRICS_PORT = 10249
 _DEFAULT_HEALTH_PORT = 10256

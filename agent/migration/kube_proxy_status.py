@@ -12,8 +12,8 @@ from typing import NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.addresses import Family
-from agent.linux.local_http import LocalHttpError
 from agent.migration.kube_proxy_process import KubeProxyMode, MetricsServer
+from agent.report.http.local_http import LocalHttpError
 
 #: kube-proxy sets this gauge at the end of each successful sync (pkg/proxy/*/proxier.go).
 _LAST_SYNC_METRIC = "kubeproxy_sync_proxy_rules_last_timestamp_seconds"

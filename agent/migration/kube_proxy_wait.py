@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import Family, split_endpoint
-from agent.linux.agent_socket import agent_is_running
-from agent.linux.local_http import LocalHttpError
 from agent.linux.nftables_netlink import has_table
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, MetricsServer
 from agent.proxy.state.model import FAILOVER_TABLE, NFTABLES_MODE_TABLE
+from agent.report.agent_socket import agent_is_running
+from agent.report.http.local_http import LocalHttpError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

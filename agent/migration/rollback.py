@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, PrivilegeError
 from agent.linux import conntrack, sysctl
-from agent.linux.agent_socket import agent_is_running
-from agent.linux.local_http import LocalHttpError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.cleanup import find_kept_guard, merge_results
 from agent.migration.kube_proxy_process import KubeProxyMode
@@ -28,6 +26,8 @@ from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
+from agent.report.agent_socket import agent_is_running
+from agent.report.http.local_http import LocalHttpError
 from agent.text import batched, pluralize
 
 if TYPE_CHECKING:

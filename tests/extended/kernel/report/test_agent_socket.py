@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cli.status import agent_url
-from agent.linux.agent_socket import agent_is_running, announce
-from agent.linux.local_http import LocalHttpError
+from agent.report.agent_socket import agent_is_running, announce
+from agent.report.http.local_http import LocalHttpError
 from tests.support.netns.users import NOBODY, as_user, listen_on_metrics_port
 
 if TYPE_CHECKING:
