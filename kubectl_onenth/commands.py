@@ -204,4 +204,4 @@ def _finish(invocation: Invocation, report: ClusterReport, *, fail_on_problems: 
     invocation.terminal.show(report)
     if fail_on_problems and report.result is OverallResult.FAULTY:
         sys.exit(EXIT_FINDINGS)
-    sys.exit(EXIT_CANNOT_INSPECT if report.unchecked else EXIT_OK)
+    sys.exit(EXIT_OK if report.is_complete else EXIT_CANNOT_INSPECT)

@@ -15,7 +15,7 @@ from agent.errors import InspectionError
 from kubectl_onenth.api.cluster_client import ClusterClient
 from kubectl_onenth.api.fan_out import fan_out
 from kubectl_onenth.api.pod_exec import PodExec, UnresponsiveNodeError
-from kubectl_onenth.objects.nodes import AGENT_SELECTOR, NodeCommand, cluster_nodes
+from kubectl_onenth.objects.nodes import AGENT_SELECTOR, NodeCommand, cluster_nodes, with_kube_proxy
 from kubectl_onenth.reports.responses import (
     CommandOutput,
     InvalidResponseError,
@@ -100,7 +100,10 @@ class AgentRunner:
             raise InspectionError(
                 f"there is no node{wanted}{labels}. 'kubectl get nodes --show-labels' lists them."
             )
-        return [node for node in nodes if not names or node.name in names]
+        nodes = [node for node in nodes if not names or node.name in names]
+        if all(node.agent or node.is_unsupported for node in nodes):
+            return nodes
+        return with_kube_proxy(nodes, self.client.kube_proxy_pods())
 
     def forget_dead_nodes(self) -> None:
         """Forget which nodes were unresponsive, so that ``ask`` stops skipping them."""

@@ -19,7 +19,7 @@ from agent.proxy.cluster.source import ApiError, SourceError
 from agent.text import truncate
 from kubectl_onenth.objects.dns import KubeletDns
 from kubectl_onenth.objects.network_policies import NetworkPolicy
-from kubectl_onenth.objects.nodes import NodeObject
+from kubectl_onenth.objects.nodes import KUBE_PROXY_SELECTORS, NodeObject
 from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.objects.readiness import EventObject
 from kubectl_onenth.objects.service_facts import ServiceFacts, ServiceWithSelector, SliceWithPods
@@ -110,6 +110,16 @@ class ClusterClient(Client):
         ``selectors`` may contain ``label_selector`` and ``field_selector``.
         """
         return self._list(_PODS, namespace, PodObject, **selectors)
+
+    def kube_proxy_pods(self) -> list[PodObject]:
+        """Return kube-proxy's pods, or none with a warning if they can't be listed."""
+        try:
+            # In other namespaces, any tenant could use these labels.
+            lists = [self.pods("kube-system", label_selector=each) for each in KUBE_PROXY_SELECTORS]
+        except InspectionError as error:
+            self._warn(f"could not check which nodes run kube-proxy: {error}")
+            return []
+        return [pod for pods in lists for pod in pods]
 
     def pod(self, key: Key) -> PodObject | None:
         """Return a pod, or None if it doesn't exist or can't be decoded."""

@@ -120,6 +120,7 @@ def _stopped_agents(facts: Facts) -> Iterator[Conclusion]:
     responses = facts.evidence.responses
     for group in unchecked_nodes((n.name, responses.get(n.name)) for n in facts.client_nodes):
         if group.cause in {
+            NoResponseCause.KUBE_PROXY,
             NoResponseCause.NO_AGENT,
             NoResponseCause.NOT_RUNNING,
             NoResponseCause.UNSUPPORTED,

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 #: The agent's pod label and container name. Both must match the manifests and the Helm chart.
 AGENT_SELECTOR = "app.kubernetes.io/name=onenth"
 AGENT_CONTAINER = "onenth"
+#: kube-proxy's pod labels: that of kubeadm's DaemonSet, and that of static pods, as on GKE.
+KUBE_PROXY_SELECTORS = ("k8s-app=kube-proxy", "component=kube-proxy")
 
 
 class _Condition(Struct, frozen=True):
@@ -60,6 +62,7 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         ips: The node's InternalIP addresses.
         is_unsupported: Whether the node has no agent and isn't expected to, as on Fargate.
+        has_kube_proxy: Whether a ready kube-proxy serves it instead of an agent, as in a migration.
     """
 
     name: str
@@ -69,6 +72,7 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     agent: AgentPod | None = None
     is_unsupported: bool = False
     external_ips: tuple[str, ...] = ()
+    has_kube_proxy: bool = False
 
     @property
     def is_responsive(self) -> bool:
@@ -98,6 +102,20 @@ def cluster_nodes(nodes: Iterable[NodeObject], pods: Iterable[PodObject]) -> lis
             agents.setdefault(pod.spec.node_name, []).append(agent)
     result = [_cluster_node(node, agents.get(node.metadata.name, [])) for node in nodes]
     return sorted(result, key=lambda node: _natural_order(node.name))
+
+
+def with_kube_proxy(nodes: Iterable[ClusterNode], pods: Iterable[PodObject]) -> list[ClusterNode]:
+    """Mark the nodes without an agent on which one of kube-proxy's ``pods`` is ready."""
+    served = {
+        pod.spec.node_name
+        for pod in pods
+        if pod.metadata.deletion_timestamp is None
+        and {status.ready for status in pod.status.container_statuses or ()} == {True}
+    }
+    return [
+        msgspec.structs.replace(node, has_kube_proxy=node.agent is None and node.name in served)
+        for node in nodes
+    ]
 
 
 def nodes_to_check(selected: Sequence[ClusterNode], names: Sequence[str]) -> list[ClusterNode]:

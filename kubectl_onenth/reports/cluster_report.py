@@ -62,6 +62,12 @@ class ClusterReport(msgspec.Struct, frozen=True):
     result: OverallResult
     unchecked: list[UncheckedNodes]
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all nodes were checked that had to be, whatever was found."""
+        causes = {group.cause for group in self.unchecked} - {NoResponseCause.KUBE_PROXY}
+        return self.result is not OverallResult.INCOMPLETE and not causes
+
     def lines(self, *, wide: bool) -> Iterator[Line]:
         """Yield the report as text. The first line is the verdict."""
         yield Line(self.verdict, f"bold {_STYLES[self.result]}")
@@ -109,16 +115,33 @@ def note_lines(title: str, items: Sequence[NodeNote], *, wide: bool) -> Iterator
 
 
 def assess(
-    verdict: str, responses: Iterable[tuple[str, object]], *, has_faults: bool
+    verdict: str,
+    responses: Iterable[tuple[str, object]],
+    *,
+    has_faults: bool,
+    needs_all_nodes: bool = True,
 ) -> tuple[str, OverallResult, list[UncheckedNodes]]:
     """Return a report's verdict, overall result and unchecked nodes.
 
     ``responses`` holds ``(node, response)`` pairs. If any nodes couldn't be checked, their count is
-    appended to the verdict and the result is never OK.
+    appended to the verdict and the result is never OK. Without ``needs_all_nodes``, it can be OK if
+    those nodes all run kube-proxy, and others have responded.
     """
+    responses = list(responses)
     unchecked = unchecked_nodes(responses)
-    result = OverallResult.OK
-    if nodes := {node for group in unchecked for node in group.nodes}:
-        verdict += f"; {pluralize(len(nodes), 'node')} not checked"
-        result = OverallResult.INCOMPLETE
+    nodes = {node for group in unchecked for node in group.nodes}
+    others = {
+        node
+        for group in unchecked
+        for node in group.nodes
+        if group.cause is not NoResponseCause.KUBE_PROXY
+    }
+    if with_kube_proxy := nodes - others:
+        verdict += f"; {pluralize(len(with_kube_proxy), 'node runs', 'nodes run')} kube-proxy"
+    if others:
+        verdict += f"; {pluralize(len(others), 'node')} not checked"
+
+    has_response = any(node not in nodes for node, _ in responses)
+    missing = others if has_response and not needs_all_nodes else nodes
+    result = OverallResult.INCOMPLETE if missing else OverallResult.OK
     return verdict, OverallResult.FAULTY if has_faults else result, unchecked

@@ -45,6 +45,7 @@ class NoResponseCause(enum.Enum):
     """Why a node returned no result. The values appear in reports and must remain stable."""
 
     NO_AGENT = "NoAgent"
+    KUBE_PROXY = "KubeProxy"
     UNSUPPORTED = "Unsupported"
     OBSERVING = "Observing"
     NOT_RUNNING = "NotRunning"
@@ -127,6 +128,12 @@ def check_agent(node: ClusterNode, namespace: str) -> NoResponse | None:
             "Services are not handled by onenth",
             "This is expected on Windows, Fargate, EKS Auto Mode and virtual nodes. Run the check"
             " from a node that has an agent.",
+        )
+    if node.has_kube_proxy:
+        return NoResponse(
+            NoResponseCause.KUBE_PROXY,
+            "Services are handled by kube-proxy",
+            "This is expected during a migration. Only nodes with an agent can be checked.",
         )
     if node.agent is None:
         return NoResponse(

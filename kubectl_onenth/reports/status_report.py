@@ -110,7 +110,7 @@ def status_report(
         verdict = "no node responded"
 
     return StatusReport(
-        *assess(verdict, by_name, has_faults=bool(with_problems)),
+        *assess(verdict, by_name, has_faults=bool(with_problems), needs_all_nodes=False),
         nodes=rows,
         problems=group_notes({row.node: row.problems for row in rows}),
         notes=group_notes({row.node: row.notes for row in rows}),

@@ -162,6 +162,7 @@ def top_report(
             f"{scope}: {verdict}",
             responses.items(),
             has_faults=any(port.has_failures for port in ports),
+            needs_all_nodes=False,
         ),
         ports=ports,
         warnings=group_notes(warnings),

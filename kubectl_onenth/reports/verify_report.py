@@ -122,7 +122,9 @@ def verify_report(
         verdict = f"no findings, but probes failed on {format_node_count(nodes, len(responses))}"
     scope = f"namespace {namespace}: " if namespace else ""
     return VerifyReport(
-        *assess(scope + verdict, responses.items(), has_faults=bool(findings)),
+        *assess(
+            scope + verdict, responses.items(), has_faults=bool(findings), needs_all_nodes=False
+        ),
         findings=findings,
         other_namespaces=len(all_findings) - len(findings),
         inconclusive=inconclusive,
