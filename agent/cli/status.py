@@ -18,7 +18,6 @@ from agent.cli.common import (
     print_result,
 )
 from agent.proxy.config.loader import settings_options
-from agent.report.agent_socket import ask_status
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
     FamilyStatus,
@@ -26,9 +25,9 @@ from agent.report.agent_status import (
     OtherNodes,
     Status,
     family_remedy,
-    status_address,
 )
-from agent.report.http.local_http import LocalHttpError, fetch, local_url
+from agent.report.http.local_http import LocalHttpError, fetch
+from agent.report.status_client import agent_url, decode, fetch_status
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
@@ -44,71 +43,6 @@ _DISPATCH_DESCRIPTIONS = {
     "tree": "tree (rules grouped by destination prefix)",
     "map": "map (one lookup, however many Services there are)",
 }
-
-
-def agent_url(address: str, setting: str) -> str:
-    """Return the base URL for reaching the local agent at one of its bind addresses.
-
-    Args:
-        address: The bind address as ``ip:port``, or empty if that server is disabled.
-        setting: The name of the setting that ``address`` came from, for error messages.
-
-    Raises:
-        LocalHttpError: The server is disabled, or may be an impostor: the socket listening on the
-            port belongs to neither root nor the current user.
-    """
-    if not address:
-        raise LocalHttpError(f"{setting} is empty, so that server is disabled; use --url")
-    try:
-        return local_url(address)
-    except LocalHttpError as error:
-        raise LocalHttpError(
-            f"{error}, so the server may not be the agent; identify the process with ss -ltnp, or"
-            " use --url to query it anyway"
-        ) from error
-
-
-def _fetch_status(url: str, metrics_address: str, timeout: float) -> tuple[int, bytes]:
-    """Get the status from ``url`` or, if that is empty, from the agent on this node."""
-    if url:
-        return fetch(url, "/statusz", timeout)
-    if not (address := status_address(metrics_address)):
-        cause = f"metricsBindAddress {'has port 0' if metrics_address else 'is empty'}"
-        return _ask_over_netlink(cause, timeout)
-    code, body = fetch(agent_url(address, "metricsBindAddress"), "/statusz", timeout)
-    if code == http.HTTPStatus.NOT_FOUND:  # the agent's health server may have that address
-        return _ask_over_netlink(f"the server at {address} has no status page", timeout)
-    return code, body
-
-
-def _ask_over_netlink(cause: str, timeout: float) -> tuple[int, bytes]:
-    """Get the status from an agent that has no status page. ``cause`` says why it has none."""
-    try:
-        return http.HTTPStatus.OK, ask_status(timeout)
-    except PermissionError as error:
-        raise LocalHttpError(
-            f"{cause}, so reading the status takes CAP_NET_ADMIN; run as root"
-        ) from error
-    except OSError as error:
-        raise LocalHttpError(
-            f"{cause}, and no agent with that setting responds; check that it is running, or use"
-            " --url"
-        ) from error
-
-
-def decode(code: int, body: bytes) -> Status:
-    """Parse a response from ``/statusz``.
-
-    Raises:
-        LocalHttpError: The HTTP status code isn't 200, or the body isn't a JSON ``Status``.
-    """
-    if code != http.HTTPStatus.OK:
-        text = body.decode(errors="replace").strip()[:200]
-        raise LocalHttpError(f"the agent returned HTTP {code}: {text}")
-    try:
-        return msgspec.json.decode(body, type=Status)
-    except (msgspec.DecodeError, ValueError) as error:
-        raise LocalHttpError(f"the response is not an agent's status: {error}") from error
 
 
 def as_text(status: Status) -> Iterator[str]:
@@ -263,7 +197,7 @@ def status(
             click.echo(body.decode(errors="replace").rstrip())
             sys.exit(0 if code == http.HTTPStatus.OK else EXIT_RUNTIME_ERROR)
 
-        code, body = _fetch_status(url, config.metrics_bind_address, timeout)
+        code, body = fetch_status(config.metrics_bind_address, timeout, url=url)
         lines = as_text(decode(code, body))
     except LocalHttpError as error:
         raise Failure(str(error), EXIT_RUNTIME_ERROR if probe else EXIT_CANNOT_INSPECT) from error

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import functools
 from typing import TYPE_CHECKING
-from urllib.parse import urlencode
-
-import msgspec
 
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.config.settings import address_policy
@@ -16,14 +13,14 @@ from agent.proxy.state.external_addresses import (
     IgnoredAddress,
     is_allowed,
 )
-from agent.report.agent_socket import ask_status
-from agent.report.agent_status import Status, status_address
-from agent.report.http.local_http import LocalHttpError, fetch, local_url
+from agent.report.http.local_http import LocalHttpError
+from agent.report.status_client import decode, fetch_status
 
 if TYPE_CHECKING:
     from agent.addresses import Family
     from agent.diagnostics.target import Destination
     from agent.proxy.config.settings import Config
+    from agent.report.agent_status import InvalidObject
 
 _TIMEOUT_SECONDS = 3
 
@@ -40,36 +37,29 @@ class IgnoredAddresses:
         self._about = about
 
     @functools.cached_property
-    def _problems(self) -> dict[str, tuple[str, ...]] | None:
+    def _services(self) -> dict[str, InvalidObject] | None:
+        address = self._config.metrics_bind_address
         try:
-            if address := self._config.metrics_bind_address:
-                path = "/statusz?" + urlencode({"about": self._about}, errors="replace")
-                _, body = fetch(local_url(status_address(address)), path, _TIMEOUT_SECONDS)
-            else:
-                body = ask_status(_TIMEOUT_SECONDS, self._about)
-            status = msgspec.json.decode(body, type=Status)
-        except (LocalHttpError, OSError, msgspec.DecodeError):
+            status = decode(*fetch_status(address, _TIMEOUT_SECONDS, about=self._about))
+        except LocalHttpError:
             return None
+        objects = status.invalid_objects
         return {
-            invalid.object: invalid.reasons
-            for invalid in status.invalid_objects
-            if invalid.kind == Kind.SERVICE.value
+            invalid.object: invalid for invalid in objects if invalid.kind == Kind.SERVICE.value
         }
 
     @functools.cached_property
-    def reported(self) -> dict[str, list[IgnoredAddress]] | None:
+    def reported(self) -> dict[str, tuple[IgnoredAddress, ...]] | None:
         """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
-        if self._problems is None:
+        if self._services is None:
             return None
-        return {
-            service: list(filter(None, map(IgnoredAddress.from_message, texts)))
-            for service, texts in self._problems.items()
-        }
+        return {name: service.ignored_addresses for name, service in self._services.items()}
 
     def denials(self, family: Family) -> list[str]:
         """Return the status's message, if any, that the Service's ranges deny a whole family."""
-        texts = (self._problems or {}).get(self._about, ())
-        return [text for text in texts if f"denies all {family.value} clients" in text]
+        service = (self._services or {}).get(self._about)
+        closed = service.closed_families if service else ()
+        return [str(each) for each in closed if each.family is family]
 
     def at(self, destination: Destination) -> list[IgnoredAddress]:
         """Return the possible reasons why a destination of the Service has no rules."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.addresses import Family, split_endpoint
+from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
 from agent.proxy.state.model import DetectLocal, NodeConfig
 
 if TYPE_CHECKING:
@@ -84,15 +85,20 @@ class QuarantinedService(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class InvalidObject(msgspec.Struct, frozen=True, rename="camel"):
-    """An API object that failed validation, and is ignored entirely or in part."""
+    """An API object that failed validation, and is ignored entirely or in part.
+
+    ``ignored_addresses`` and ``closed_families`` repeat some of a Service's ``reasons`` as data.
+    """
 
     kind: str
     object: str
     reasons: tuple[str, ...]
+    ignored_addresses: tuple[IgnoredAddress, ...] = ()
+    closed_families: tuple[ClosedFamily, ...] = ()
 
     def is_about(self, subject: str) -> bool:
-        """Return whether ``subject`` is the object's name, or a word in one of the reasons."""
-        return subject == self.object or any(f" {subject} " in text for text in self.reasons)
+        """Return whether ``subject`` is the object's name, or one of its ignored IPs."""
+        return subject == self.object or any(each.ip == subject for each in self.ignored_addresses)
 
 
 class FamilyStatus(msgspec.Struct, rename="camel"):

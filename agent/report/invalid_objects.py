@@ -7,6 +7,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent import logs
+from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
 from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject
 
 if TYPE_CHECKING:
@@ -24,11 +25,18 @@ class InvalidObjects:
 
     def __init__(self, on_count_change: Callable[[Kind, int], None]) -> None:
         self._on_count_change = on_count_change
-        self._reasons: dict[tuple[Kind, Key | None], list[str]] = {}
+        self._objects: dict[tuple[Kind, Key | None], InvalidObject] = {}
         self._counts: Counter[Kind] = Counter()
         self._log = logs.get()
 
-    def update(self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = "") -> None:
+    def update(
+        self,
+        kind: Kind,
+        key: Key | None,
+        reasons: Sequence[str],
+        event: str = "",
+        data: Sequence[object] = (),
+    ) -> None:
         """Replace the recorded problems of one object, and log a warning for each new one.
 
         Args:
@@ -36,12 +44,20 @@ class InvalidObjects:
             key: The object's namespace and name, or None if they are unknown.
             reasons: All of its current problems; empty if it is now valid or has been deleted.
             event: The log message for the warnings.
+            data: The ``Problem.data`` of each problem.
         """
-        known = self._reasons.pop((kind, key), [])
+        before = self._objects.pop((kind, key), None)
+        known = before.reasons if before else ()
         reasons = [reason[:MAX_ERROR_CHARS] for reason in reasons]
         new = [reason for reason in reasons if reason not in known]
         if reasons:
-            self._reasons[kind, key] = reasons
+            self._objects[kind, key] = InvalidObject(
+                kind.value,
+                _display_name(key),
+                tuple(reasons),
+                tuple(each for each in data if isinstance(each, IgnoredAddress)),
+                tuple(each for each in data if isinstance(each, ClosedFamily)),
+            )
 
         for reason in new:
             self._log.warning(event, kind=kind.value, object=_display_name(key), reason=reason)
@@ -56,20 +72,17 @@ class InvalidObjects:
 
     def keep(self, kind: Kind, invalid: Collection[Key | None]) -> None:
         """Keep tracking the objects in ``invalid``, and forget all other objects of this kind."""
-        for known, key in list(self._reasons):
+        for known, key in list(self._objects):
             if known is kind and key not in invalid:
                 self.update(kind, key, [])
 
     def status(self, about: str = "") -> tuple[InvalidObject, ...]:
         """Return up to 100 invalid objects for the status document.
 
-        If ``about`` is a ``namespace/name`` or an IP, the objects that have this name, or whose
-        problems mention this IP, come first.
+        If ``about`` is a ``namespace/name`` or an IP, the objects that have this name, or on which
+        this IP is ignored, come first.
         """
-        objects: Iterable[InvalidObject] = (
-            InvalidObject(kind.value, _display_name(key), (*why,))
-            for (kind, key), why in self._reasons.items()
-        )
+        objects: Iterable[InvalidObject] = self._objects.values()
         if about:
             objects = sorted(objects, key=lambda invalid: not invalid.is_about(about))
         return tuple(itertools.islice(objects, MAX_LISTED))

@@ -33,7 +33,8 @@ class ObjectReporter:
                 self.invalid.update(event.kind, event.key, [event.reason], "invalid object ignored")
             case events.ObjectChecked(kind, key, problems):
                 texts = [problem.text for problem in problems]
-                self.invalid.update(kind, key, texts, "invalid part of object ignored")
+                data = [problem.data for problem in problems]
+                self.invalid.update(kind, key, texts, "invalid part of object ignored", data)
                 if kind is Kind.SERVICE:
                     service_events.set_problems(key, problems)
                     service_events.check_recreated([key])

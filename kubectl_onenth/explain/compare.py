@@ -71,10 +71,10 @@ def _difference(
     if rule is None:
         kind = port.service.address_kind(destination)
         address = destination.address, destination.port, destination.protocol
-        ignored = (
-            str(each) for each in report.ignored if each.what == kind and each.covers(*address)
-        )
-        return Difference(truncate(next(ignored, report.absence or NO_RULES)))
+        for ignored in report.ignored:
+            if ignored.what == kind and ignored.covers(*address):
+                return Difference(truncate(str(ignored)), is_ignored=True)
+        return Difference(truncate(report.absence or NO_RULES))
     if rule.service != destination.service[:MAX_COMMENT] and rule.service != destination.service:
         # The user may not be allowed to see other namespaces. To look up an IP, they must be.
         is_visible = (

@@ -54,16 +54,19 @@ class Difference(NamedTuple):
 
     ``problem`` is set if the destination as a whole is wrong, such as by having no rules.
     Otherwise, ``stale`` and ``missing`` hold the endpoints (``ip:port``) that differ.
+    ``is_ignored`` means that the node gives the address no rules on purpose.
     """
 
     problem: str = ""
     stale: frozenset[str] = frozenset()
     missing: frozenset[str] = frozenset()
+    is_ignored: bool = False
 
     def shared_with(self, other: Difference) -> Difference:
         """Return what this difference and another have in common."""
         problem = self.problem if self.problem == other.problem else ""
-        return Difference(problem, self.stale & other.stale, self.missing & other.missing)
+        stale, missing = self.stale & other.stale, self.missing & other.missing
+        return Difference(problem, stale, missing, is_ignored=bool(problem) and self.is_ignored)
 
 
 @dataclasses.dataclass(frozen=True)

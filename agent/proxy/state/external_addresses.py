@@ -7,7 +7,6 @@ for the older annotation, which Kubernetes' cloud providers read if the field is
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -33,9 +32,6 @@ _SETTINGS = {
     EXTERNAL_IP: "allowedExternalIPs (ONENTH_ALLOWED_EXTERNAL_IPS)",
     LOAD_BALANCER_IP: "allowedLoadBalancerIPs (ONENTH_ALLOWED_LOAD_BALANCER_IPS)",
 }
-_IGNORED = re.compile(
-    rf"({EXTERNAL_IP}|{LOAD_BALANCER_IP}) (\S+) is ignored(?: on port (\d+)/tcp)?: (.+)"
-)
 
 
 class IgnoredAddress(NamedTuple):
@@ -60,16 +56,30 @@ class IgnoredAddress(NamedTuple):
         """Describe an IP that is missing from the allowlist for its kind."""
         return cls(what, ip, f"not in {_SETTINGS[what]}")
 
-    @classmethod
-    def from_message(cls, text: str) -> IgnoredAddress | None:
-        """Reverse ``str``. Return None if ``text`` is about any other problem."""
-        match = _IGNORED.fullmatch(text)
-        return cls(match[1], match[2], match[4], int(match[3] or 0)) if match else None
-
     def covers(self, ip: str, port: int, protocol: str) -> bool:
         """Return whether a destination is affected. A port of 0 or protocol of "" matches any."""
         is_same_port = port in {0, self.port} and protocol in {"", "tcp"}
         return ip == self.ip and (not self.port or is_same_port)
+
+
+class ClosedFamily(NamedTuple):
+    """An IP family for which a Service's source ranges allow no client. ``str`` gives the message.
+
+    ``origin`` names the field or annotation that has the ranges.
+    """
+
+    family: Family
+    origin: str
+
+    def __str__(self) -> str:
+        return (
+            f"its load balancer denies all {self.family.value} clients, because"
+            f" {self.origin} has no usable {self.family.value} range; add one"
+        )
+
+
+#: A problem's message, or the data behind it if ``explain`` needs that.
+Message = str | IgnoredAddress | ClosedFamily
 
 
 class FamilyAddresses(NamedTuple):
@@ -121,7 +131,7 @@ class AddressReader:
     Attributes:
         invalid: Messages about the entries that are invalid.
         excess: Messages about the lists that exceed a size limit.
-        not_allowed: Messages about the IPs that are missing from their allowlist.
+        not_allowed: The IPs that are missing from their allowlist.
         denied: Messages about the clients that are denied because source ranges fail closed.
     """
 
@@ -130,8 +140,8 @@ class AddressReader:
     ) -> None:
         self.invalid: list[str] = []
         self.excess: list[str] = []
-        self.not_allowed: list[str] = []
-        self.denied: list[str] = []
+        self.not_allowed: list[IgnoredAddress] = []
+        self.denied: list[Message] = []
         self._total_ports = total_ports
         self._allowlists = {EXTERNAL_IP: external, LOAD_BALANCER_IP: load_balancer}
 
@@ -185,10 +195,7 @@ class AddressReader:
 
         usable = self._apply_limit(ranges, MAX_SOURCE_RANGES, "source ranges")
         if served and not usable:
-            self.denied.append(
-                f"its load balancer denies all {family.value} clients, because"
-                f" {self._ranges_origin} has no usable {family.value} range; add one"
-            )
+            self.denied.append(ClosedFamily(family, self._ranges_origin))
         elif served and len(usable) < len(ranges):
             self.denied.append(
                 f"its load balancer denies the clients in {ranges[len(usable)]} and all later"
@@ -233,5 +240,5 @@ class AddressReader:
             elif is_allowed(ip, self._allowlists[what]):
                 allowed.append(ip)
             else:
-                self.not_allowed.append(str(IgnoredAddress.not_allowed(what, ip)))
+                self.not_allowed.append(IgnoredAddress.not_allowed(what, ip))
         return self._apply_limit(allowed, MAX_ADDRESSES, f"{what}s")

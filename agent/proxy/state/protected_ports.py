@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, IgnoredAddress
+from agent.proxy.state.external_addresses import (
+    EXTERNAL_IP,
+    LOAD_BALANCER_IP,
+    IgnoredAddress,
+    Message,
+)
 from agent.proxy.state.services import HOST_PORT_COVERED, make_problems
 
 if TYPE_CHECKING:
@@ -78,8 +83,8 @@ class ProtectedPorts:
         slices: Collection[SliceState],
     ) -> tuple[dict[Family, tuple[ServicePort, ...]], tuple[Problem, ...]]:
         """Return a Service's ports without the protected addresses, and the problems to report."""
-        at_api_server: list[str] = []
-        at_host: list[str] = []
+        at_api_server: list[Message] = []
+        at_host: list[Message] = []
 
         def adjust(port: ServicePort) -> ServicePort:
             if port.protocol == "tcp" and port.port in self._numbers:
@@ -100,7 +105,7 @@ class ProtectedPorts:
             *make_problems(key, at_host, HOST_PORT_COVERED),
         )
 
-    def _spare_node(self, port: ServicePort, messages: list[str]) -> ServicePort:
+    def _spare_node(self, port: ServicePort, messages: list[Message]) -> ServicePort:
         """Take this node's IPs from a port, including any that it may get before we notice.
 
         A load balancer that lists none of them has addresses of its own. The kernel may consider
@@ -159,14 +164,12 @@ class ProtectedPorts:
 
 
 def _without_ips(
-    port: ServicePort, ips: Collection[str], reason: str, messages: list[str]
+    port: ServicePort, ips: Collection[str], reason: str, messages: list[Message]
 ) -> ServicePort:
     """Remove external IPs and load balancer IPs from a port, adding a message for each."""
 
     def remaining(what: str, listed: tuple[str, ...]) -> tuple[str, ...]:
-        messages.extend(
-            str(IgnoredAddress(what, ip, reason, port.port)) for ip in listed if ip in ips
-        )
+        messages.extend(IgnoredAddress(what, ip, reason, port.port) for ip in listed if ip in ips)
         return tuple(ip for ip in listed if ip not in ips)
 
     return replace(

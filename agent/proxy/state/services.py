@@ -22,7 +22,14 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, choose_algorithm
-from agent.proxy.state.external_addresses import AddressReader, Allowlist, ingress_of
+from agent.proxy.state.external_addresses import (
+    AddressReader,
+    Allowlist,
+    ClosedFamily,
+    IgnoredAddress,
+    Message,
+    ingress_of,
+)
 from agent.proxy.state.limits import MAX_PORTS
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, ServicePort
 from agent.text import truncate
@@ -73,6 +80,7 @@ class Problem(msgspec.Struct, frozen=True):
     event: str = ""
     exceeds_limit: bool = False  # the problem is an exceeded size limit, not an invalid value
     is_detail: bool = False  # it only adds what another problem's Event must not reveal
+    data: IgnoredAddress | ClosedFamily | None = None  # what ``text`` says, for ``explain``
 
 
 class AddressPolicy(msgspec.Struct, frozen=True):
@@ -96,7 +104,7 @@ ANY_ADDRESS = AddressPolicy()
 ReportProblem = Callable[[str], None]
 
 
-def make_problems(key: Key, texts: Iterable[str], event: str = "") -> tuple[Problem, ...]:
+def make_problems(key: Key, texts: Iterable[Message], event: str = "") -> tuple[Problem, ...]:
     """Convert messages about an object into Problems, deduplicating and truncating them.
 
     Messages after the first ten are replaced by a single "and N more".
@@ -106,7 +114,15 @@ def make_problems(key: Key, texts: Iterable[str], event: str = "") -> tuple[Prob
     more = len(unique) - _MAX_PROBLEMS
     if more > 0:
         reported.append(f"and {more} more")
-    return tuple(Problem(key, truncate(text, _MAX_PROBLEM_CHARS), event) for text in reported)
+    return tuple(
+        Problem(
+            key,
+            truncate(str(message), _MAX_PROBLEM_CHARS),
+            event,
+            data=None if isinstance(message, str) else message,
+        )
+        for message in reported
+    )
 
 
 def is_dns_label(text: str) -> bool:

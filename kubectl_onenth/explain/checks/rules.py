@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.probe.judge import Verdict
-from agent.proxy.state.external_addresses import IgnoredAddress
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
 from kubectl_onenth.explain.compare import ejected_ips
@@ -28,10 +27,10 @@ _OUT_OF_DATE = "'kubectl onenth status' shows why a node's rules are out of date
 
 def check_ignored_addresses(facts: Facts) -> Iterator[Conclusion]:
     """Yield the external IPs and load balancer IPs that nodes give no rules on purpose."""
-    pairs = unique((node, each.problem) for (node, _), each in facts.evidence.differences.items())
+    differences = facts.evidence.differences.items()
+    pairs = unique((node, each.problem) for (node, _), each in differences if each.is_ignored)
     for problem, nodes in group_nodes(pairs).items():
-        if IgnoredAddress.from_message(problem):
-            yield Conclusion(problem, (f"It has no rules on {nodes_text(facts, nodes)}.",))
+        yield Conclusion(problem, (f"It has no rules on {nodes_text(facts, nodes)}.",))
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
@@ -69,7 +68,7 @@ def _check_differences(facts: Facts, destination: Destination) -> Iterator[Concl
     differences = facts.evidence.differences
     pairs = ((node, each) for (node, key), each in differences.items() if key == destination)
     for difference, nodes in group_nodes(pairs).items():
-        if IgnoredAddress.from_message(difference.problem):
+        if difference.is_ignored:
             continue
         text = f"the rules are out of date on {nodes_text(facts, nodes)}"
         if difference.problem or difference.stale:

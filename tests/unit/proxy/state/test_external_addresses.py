@@ -8,7 +8,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import Kind, decode
-from agent.proxy.state.external_addresses import EXTERNAL_IP, NO_CLIENTS, IgnoredAddress
+from agent.proxy.state.external_addresses import NO_CLIENTS
 from agent.proxy.state.limits import MAX_ADDRESSES, MAX_SOURCE_RANGES
 from agent.proxy.state.services import CLIENTS_DENIED, AddressPolicy, service_ports
 from agent.proxy.state.store import Store
@@ -170,10 +170,3 @@ def test_another_service_cannot_take_an_ip_that_denies_everyone() -> None:
     other = store.get(key("other"))
     assert other is not None
     assert other.service_ports(V4)[0].external_ips == ()
-
-
-@pytest.mark.parametrize("port", [0, 10250])
-def test_an_ignored_address_can_be_read_from_its_message(port: int) -> None:
-    ignored = IgnoredAddress(EXTERNAL_IP, IPV6, "some: reason", port)
-
-    assert IgnoredAddress.from_message(str(ignored)) == ignored
