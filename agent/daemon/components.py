@@ -172,7 +172,7 @@ class Components:
             family=family, settings=self._node.settings, info=NodeInfo(), facts=facts
         )
         runner = CancellableRunner(signals, self.watchdog.record_progress)
-        measure = functools.partial(self.reporting.metrics.measure_transaction, family)
+        measure = functools.partial(self.reporting.transaction, family)
         syncer = mode.syncer(node, runner, measure, self._ruleset)
         self._cleanups.callback(syncer.close)
         periods = SyncPeriods(config.min_sync_period, config.sync_period, mode.sync_cpu_factor)

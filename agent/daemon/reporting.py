@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent import __version__
+from agent import __version__, logs
 from agent.linux.capabilities import missing_capabilities
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
@@ -29,11 +29,13 @@ from agent.report.metrics_route import metrics_route
 from agent.report.reporter import Reporter
 from agent.report.status_page import status_routes
 from agent.report.watch_metrics import WatchMetrics
+from agent.text import truncate
 
 if TYPE_CHECKING:
     import contextlib
     from collections.abc import Iterator
 
+    from agent.addresses import Family
     from agent.daemon.preflight import PreparedNode
     from agent.daemon.watchdog import Watchdog
     from agent.proxy.cluster.client import Client
@@ -42,6 +44,8 @@ if TYPE_CHECKING:
 
 #: The metrics server's timeout. It is generous because the status page reads every Service's rules.
 _RESPONSE_TIMEOUT_SECONDS = 60.0
+#: A full sync can write megabytes, which would push everything else out of the container's log.
+_MAX_LOGGED_CHARS = 64_000
 #: As in kube-proxy, the agent is unhealthy once a change has been pending this many sync periods.
 _MAX_PENDING_SYNC_PERIODS = 2
 
@@ -98,6 +102,12 @@ class Reporting:
             agent_socket.serve_status(
                 lambda about: msgspec.json.encode(self.reporter.status(about))
             )
+
+    def transaction(self, family: Family, text: str) -> contextlib.AbstractContextManager[None]:
+        """Log the input of iptables-restore or nft at debug level, and measure its run."""
+        rules = truncate(text, _MAX_LOGGED_CHARS, keep_end=True)
+        logs.get().debug("writing rules", family=family.value, rules=rules)
+        return self.metrics.measure_transaction(family, text)
 
     def audit_report(self, families: list[FamilyAudit]) -> AgentReport:
         """Combine the results of a full audit with the agent's state, for ``onenth verify``."""

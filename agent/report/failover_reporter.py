@@ -119,12 +119,14 @@ class FailoverReporter:
         ejected = set(event.ejected_nodes)
         for name in sorted(ejected - before):
             self._report_ejection(name, states[name])
-        # A node drops out of ``states`` when it no longer hosts endpoints. That isn't a recovery.
         for name in sorted((before - ejected) & states.keys()):
             self._log_rate_limited(log.info, "node restored", node=name)
         for name in sorted(before & problems.keys()):
             reason = "it has no usable address to probe"
             self._log_rate_limited(log.warning, "node no longer ejected", node=name, reason=reason)
+        for name in sorted(before - event.states.keys() - problems.keys()):
+            reason = "it no longer hosts endpoints, and may still be down"
+            self._log_rate_limited(log.info, "node no longer ejected", node=name, reason=reason)
 
         unanswered = sorted(name for name in states if states[name] is NodeState.UNANSWERED)
         self.other_nodes = OtherNodes(

@@ -116,6 +116,7 @@ class SyncReporter:
             full=outcome.full,
             why=self._sync_reasons(family),
             services=outcome.services,
+            changed=abbreviate_list(event.changed),
             transactions=outcome.transactions,
             lines=sum(outcome.lines.values()),
             deleted_chains=outcome.deleted,

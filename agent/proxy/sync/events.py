@@ -100,6 +100,7 @@ class Synced(NamedTuple):
     syncer: FamilySyncer  # not thread-safe: use it only from the main loop
     seconds: float
     triggers: Sequence[float]
+    changed: Sequence[Key] = ()  # the Services whose ports or endpoints it changed
 
 
 class SyncFailed(NamedTuple):

@@ -152,7 +152,9 @@ class FamilyLoop:
         abandoned = self._abandoned if is_first else None
         self._publish_destinations(pending, abandoned, is_restored=full or is_repair)
         seconds = self.clock() - started
-        self.report(events.Synced(self.name, result, self.syncer, seconds, self.triggers.take()))
+        changed = [change.service for change in pending.changes]
+        triggers = self.triggers.take()
+        self.report(events.Synced(self.name, result, self.syncer, seconds, triggers, changed))
         self._publish_health_ports()
         self.generation = self.store.generation
 

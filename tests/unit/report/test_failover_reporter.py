@@ -56,15 +56,21 @@ def test_dead_node_causes_one_log_line_and_one_event() -> None:
     """A node that stays dead is reported only the first time that it is ejected.
 
     The node goes through these steps: it is ejected, gets traffic again in case the ejection was
-    wrong (ON_TRIAL), and is ejected a second time. Finally, Kubernetes removes its endpoints, so
-    the agent stops tracking the node.
+    wrong (ON_TRIAL), and is ejected a second time.
     """
     harness = Harness()
     for state in (NodeState.ANSWERING, NodeState.EJECTED, NodeState.ON_TRIAL, NodeState.EJECTED):
         harness.probed(worker=state)
-    harness.probed()
     assert harness.lines == [{"event": "node ejected", "node": "worker"}]
     assert [event.reason for event in harness.events] == ["NodeEjected"]
+
+
+def test_an_ejection_that_ends_with_the_last_endpoint_is_logged() -> None:
+    harness = Harness()
+    harness.probed(worker=NodeState.EJECTED)
+    harness.probed()
+    assert harness.logged() == ["node ejected", "node no longer ejected"]
+    assert harness.lines[-1]["reason"].startswith("it no longer hosts endpoints")
 
 
 def test_restored_node_is_logged() -> None:

@@ -98,6 +98,22 @@ def test_a_change_is_pending_until_synced_and_becomes_the_sync_reason(
     assert harness.metric(f"{SYNC}_endpoint_changes_pending") == 0
 
 
+def test_a_sync_names_only_the_services_that_it_changed(harness: ReportingHarness) -> None:
+    harness.handle(upsert(dual("other", 7)))
+    harness.wait()
+    harness.handle(upsert(cluster.endpoint_slice("10.64.0.3")))
+    harness.wait()
+
+    assert harness.events("synced")[0]["changed"] == "shop/web"
+
+
+def test_a_large_sync_names_a_few_services() -> None:
+    harness = ReportingHarness()
+    harness.list_all(*(dual(f"s{number}", number + 1) for number in range(10)))
+
+    assert harness.events("synced")[0]["changed"].endswith(" and 7 more")
+
+
 def test_a_change_pending_for_too_long_degrades_the_status(harness: ReportingHarness) -> None:
     """No sync runs for an hour, so the rules become stale even though no sync has failed."""
     harness.controller.handle(upsert(cluster.endpoint_slice("10.64.0.3")))
