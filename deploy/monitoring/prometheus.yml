@@ -25,3 +25,6 @@ scrape_configs:
         target_label: __address__
       - source_labels: [__meta_kubernetes_pod_node_name]
         target_label: node
+      # Without this label, OnenthRestarting would count each rollout as a restart.
+      - source_labels: [__meta_kubernetes_pod_name]
+        target_label: pod

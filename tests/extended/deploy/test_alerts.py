@@ -263,6 +263,24 @@ def test_an_alert_does_not_fire_on_a_healthy_node(
     run(promtool, directory, "test", "rules", "tests.yaml")
 
 
+def test_rollouts_are_not_restarts(promtool: str, directory: Path) -> None:
+    """Five pods follow each other, scraped with the configuration for a plain Prometheus."""
+    config = yaml.safe_load((DEPLOY / "monitoring/prometheus.yml").read_text("utf-8"))
+    (label,) = (
+        rule["target_label"]
+        for rule in config["scrape_configs"][0]["relabel_configs"]
+        if rule["source_labels"] == ["__meta_kubernetes_pod_name"]
+    )
+    series = {
+        f'process_start_time_seconds{{{NODE}, {label}="onenth-{n}"}}': f"{'_ ' * 5 * n}{n}x4 stale"
+        for n in range(5)
+    }
+    test = promtool_test(series, [("OnenthRestarting", 24, "")])
+    tests = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (directory / "tests.yaml").write_text(yaml.safe_dump(tests), "utf-8")
+    run(promtool, directory, "test", "rules", "tests.yaml")
+
+
 def test_each_alert_has_a_test_case() -> None:
     groups = yaml.safe_load(RULES.read_text("utf-8"))["spec"]["groups"]
     alerts = [rule["alert"] for group in groups for rule in group["rules"]]
