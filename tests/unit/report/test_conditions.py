@@ -13,18 +13,9 @@ from agent.diagnostics.verify import Verification, condition_warnings
 from agent.report.agent_status import AgentState
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.status_report import status_report
-from tests.support.fakes.controller_harness import dual
 from tests.support.report.conditions import CONDITIONS, provoke
-from tests.support.report.reporting_harness import ReportingHarness
 
 every_condition = pytest.mark.parametrize("condition", CONDITIONS, ids=lambda c: c.value.reason)
-
-
-@pytest.fixture(name="harness")
-def _harness():
-    harness = ReportingHarness()
-    harness.list_all(dual())
-    return harness
 
 
 def mentions(text, active):

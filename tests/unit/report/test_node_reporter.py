@@ -1,0 +1,27 @@
+"""Test how the node and other programs on it are reported."""
+
+from __future__ import annotations
+
+from tests.support.fakes.controller_harness import V4
+
+
+def test_another_program_that_keeps_changing_rules_is_reported(harness) -> None:
+    """The ``contested`` flag is set once the nat table is flushed in three sync periods.
+
+    The flag is cleared after ten audits that find the rules intact.
+    """
+    for _ in range(3):
+        harness.kernels[V4].flush("nat")
+        harness.later(1)
+        harness.later(30)
+    during = harness.status
+    metric = harness.metric("onenth_rules_contested", ip_family="IPv4")
+    for _ in range(10):
+        harness.later(31)
+
+    assert [entry.contested for entry in during.families] == [True, False]
+    assert during.summary == "Another program keeps changing onenth's rules"
+    assert metric == 1
+    assert "ProxyConflict" in {notice.reason for notice in harness.notices}
+    assert [entry.contested for entry in harness.status.families] == [False, False]
+    assert harness.metric("onenth_rules_contested", ip_family="IPv4") == 0
