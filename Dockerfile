@@ -16,10 +16,13 @@ ENV UV_CONSTRAINT=requirements.lock \
 RUN python3 -m venv --without-pip /opt/onenth \
  && hack/uv.sh pip install --python /opt/onenth --require-hashes \
       --only-binary :all: --no-binary python-iptables --requirements pyproject.toml
-COPY README.md LICENSE ./
+COPY README.md LICENSE hatch_build.py ./
 COPY agent agent
 COPY kubectl_onenth kubectl_onenth
-RUN hack/uv.sh pip install --python /opt/onenth --no-deps . \
+# The build context has no git repository, so "make image" passes the commit.
+ARG REVISION
+RUN if [ -n "$REVISION" ]; then echo "$REVISION" >agent/COMMIT; fi \
+ && hack/uv.sh pip install --python /opt/onenth --no-deps . \
  && rm /opt/onenth/.lock
 # Precompile every module, because the root filesystem is read-only at runtime. First remove the
 # Kubernetes client's asyncio variant, which nothing imports and whose bytecode would add 35 MB.

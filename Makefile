@@ -1,4 +1,4 @@
-# Run "make help" for a list of targets. Except for kind, kind-delete and image, each target
+# Run "make help" for a list of targets. Except for those for kind and the image, each target
 # installs its own dependencies: system packages with apt, and everything else in .venv and .tools.
 BACKEND ?=
 PYTEST_ARGS ?=
@@ -18,6 +18,7 @@ KIND_CLUSTER ?= onenth
 KIND_NODE_IMAGE ?=
 DOCKER_BUILD_ARGS ?=
 REPOSITORY ?= example/onenth
+IMAGE_REPOSITORY ?= $(error set IMAGE_REPOSITORY to the image's name in your registry)
 VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py migration/test_takeover.py \
   linux/test_conntrack.py linux/test_testbed.py proxy/test_sctp.py proxy/test_affinity.py) \
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
@@ -33,11 +34,14 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # modules.
 export PYTHONDONTWRITEBYTECODE =
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
+COMMIT = $(shell python3 -B -c 'from agent.build import commit; print(commit())')
+# Unlike the version, this tag differs for each build.
+TAG = $(VERSION)-$(or $(COMMIT),$(error python3 is needed to identify the build))
 
 KIND_SCRIPT = KIND_CLUSTER="$(KIND_CLUSTER)" KIND_NODE_IMAGE="$(KIND_NODE_IMAGE)" \
   IMAGE=onenth:$(VERSION) MAKE="$(MAKE)" hack/kind.sh
 
-.PHONY: help kind kind-delete plugin docs setup demo test test-all coverage fresh fresh-user kill fuzz faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help kind kind-delete plugin docs setup demo test test-all coverage fresh fresh-user kill fuzz faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image push tag release install-yaml pictures lock lint audit format clean
 
 help:
 	@sed -nE -e 's/^##@ (.*)/\n\1/p' -e 's/^([a-z0-9-]+):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -185,8 +189,14 @@ pictures: ## regenerate the terminal screenshots, diagrams and benchmark chart i
 # Attestations are disabled because kind can't load an image that has them.
 image: ## build the image with Docker (DOCKER_BUILD_ARGS)
 	@BUILDX_NO_DEFAULT_ATTESTATIONS=1 docker build $(DOCKER_BUILD_ARGS) \
-	  --tag onenth:$(VERSION) --build-arg VERSION=$(VERSION) \
-	  --build-arg REVISION=$$(git rev-parse HEAD 2>/dev/null || echo unknown) .
+	  --tag onenth:$(VERSION) --build-arg VERSION=$(VERSION) --build-arg REVISION=$(COMMIT) .
+
+push: image ## build the image, and push it with a tag of its own (IMAGE_REPOSITORY=registry.example/onenth)
+	@docker tag onenth:$(VERSION) $(IMAGE_REPOSITORY):$(TAG)
+	@docker push $(IMAGE_REPOSITORY):$(TAG)
+
+tag: ## print the tag that make push gives this build
+	@echo $(TAG)
 
 release: ## build the wheel, manifests and Helm chart in dist/ for a GitHub repository (REPOSITORY=owner/name)
 	@hack/setup.sh test-all

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent import __version__
+from agent.build import build_version, commit
 from agent.failover.kernel.table import read_template
 from e2e.framework.docker import BASE, IMAGE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
@@ -105,7 +106,11 @@ def test_image_labels_have_version_revision_license_and_base(docker: Docker) -> 
     assert labels[prefix + "version"] == __version__
     assert labels[prefix + "licenses"] == "Apache-2.0"
     assert labels[prefix + "base.name"] == "debian:trixie-slim"
-    assert labels[prefix + "revision"]
+    assert labels[prefix + "revision"] == commit()
+
+
+def test_image_knows_its_commit(docker: Docker) -> None:
+    assert run_in_image(docker, "onenth", "--version").split()[-1] == build_version()
 
 
 def test_image_leaves_out_the_plugins_extra(docker: Docker) -> None:

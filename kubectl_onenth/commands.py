@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from agent import __version__
 from agent.addresses import parse_ip
-from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
+from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, version_option
 from agent.cli.main import KubectlGroup
 from agent.diagnostics.probe.model import MAX_ENDPOINTS
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
@@ -34,7 +33,7 @@ _POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9
     cls=KubectlGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
 )
-@click.version_option(__version__, prog_name="kubectl onenth")
+@version_option("kubectl onenth")
 def plugin() -> None:
     """Debug Services on all nodes at once.
 

@@ -53,7 +53,7 @@ jobs:
           sudo apt-get install --yes --no-install-recommends qemu-user-static
           docker buildx create --use
           docker buildx build --push --platform linux/amd64,linux/arm64 --sbom=true --provenance=mode=max \
-            --build-arg VERSION="${TAG#v}" --build-arg REVISION="$GITHUB_SHA" \
+            --build-arg VERSION="${TAG#v}" --build-arg REVISION="${GITHUB_SHA:0:12}" \
             --annotation "index:org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --tag "$(cat dist/image)" .
       - name: Push the chart

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import yaml
 
+from agent.build import build_version
 from agent.errors import InspectionError, KernelError
 from agent.proxy.config.value_types import parse_duration
 from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
@@ -90,6 +91,29 @@ def family_option(command: C) -> C:
     ):
         command = option(command)
     return command
+
+
+def version_option(program: str) -> Callable[[C], C]:
+    """Return a ``--version`` option. Unlike Click's, it identifies the build only when asked."""
+
+    def print_and_exit(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+        if is_given and not context.resilient_parsing:
+            print_version(program)
+            context.exit()
+
+    return click.option(
+        "--version",
+        is_flag=True,
+        is_eager=True,
+        expose_value=False,
+        callback=print_and_exit,
+        help="Show the version and exit.",
+    )
+
+
+def print_version(program: str) -> None:
+    """Print the line by which a kubectl plugin of any version recognizes another build."""
+    click.echo(f"{program}, version {build_version()}")
 
 
 def print_styled(text: str, *, nl: bool = True) -> None:

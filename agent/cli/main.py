@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from agent import __version__
+from agent.cli.common import version_option
 from agent.text import normalize_flag
 
 #: The summaries for ``onenth --help``. Each must match the first line of its command's docstring.
@@ -129,7 +129,7 @@ class Commands(KubectlGroup):
         "token_normalize_func": normalize_flag,
     },
 )
-@click.version_option(__version__, prog_name="onenth")
+@version_option("onenth")
 def cli() -> None:
     """Implement Kubernetes Services on this node, with iptables or nftables rules.
 

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING
 import click
 import yaml
 
-from agent import __version__, logs
+from agent import logs
 from agent.cli.cleanup import cleanup as cleanup_command
-from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print_notes
+from agent.cli.common import (
+    EXIT_HOST_ERROR,
+    EXIT_RUNTIME_ERROR,
+    Failure,
+    print_notes,
+    print_version,
+)
 from agent.cli.init import write_kernel_settings
 from agent.cli.node_settings import resolve_node_config
 from agent.daemon import agent
@@ -52,7 +58,7 @@ def run(
     # As in kube-proxy, --version takes an optional value. A true value or "raw" prints the version
     # and exits, whereas --version=vX.Y.Z starts the agent normally.
     if version.lower() in {"true", "t", "1", "raw"}:
-        click.echo(f"onenth, version {__version__}")
+        print_version("onenth")
     elif write_config_to:
         _write_config(resolve_node_config(loaded), write_config_to)
     elif cleanup:

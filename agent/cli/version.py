@@ -8,7 +8,7 @@ from importlib import metadata
 
 import click
 
-from agent import __version__
+from agent.build import build_version
 from agent.cli.common import output_option, print_result
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.modes import all_modes
@@ -34,7 +34,7 @@ def version(output: str) -> None:
     Example: onenth version -o json
     """
     versions = {
-        "onenth": __version__,
+        "onenth": build_version(),
         "python": platform.python_version(),
         "kernel": os.uname().release,
     }

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent import __version__, logs
+from agent import logs
+from agent.build import build_version
 from agent.linux.capabilities import missing_capabilities
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
@@ -126,7 +127,7 @@ class Reporting:
         mode, families = self._node.mode, self._node.families
         metrics = Metrics(families, mode.failure_metrics)
         metrics.backend_info.labels(mode.backend(), self._node.capabilities.version).set(1)
-        metrics.build_info.labels(__version__, platform.python_version()).set(1)
+        metrics.build_info.labels(build_version(), platform.python_version()).set(1)
         # Export only the counters that this mode's rules use. The others would always read 0.
         for counter, read in mode.packet_counters(families).items():
             metrics.packets[counter].read_from(read)
@@ -154,7 +155,7 @@ class Reporting:
         """Return the versions and settings to show on the status page, keyed by label."""
         description = {
             "node": self._node.settings.name,
-            "agent": f"onenth {__version__}, Python {platform.python_version()}",
+            "agent": f"onenth {build_version()}, Python {platform.python_version()}",
             "kernel": f"Linux {os.uname().release}",
             self._node.mode.name: self._node.capabilities.description,
             "Services from": "manifests" if self._config.manifests else "the API server",

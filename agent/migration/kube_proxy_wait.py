@@ -63,7 +63,7 @@ def wait_for_kube_proxy_to_leave(
     log.warning(
         "kube-proxy is running, waiting for it to stop",
         effect=f"no rules are written or ports opened until it has been gone for {absence:g} s",
-        remedy="follow docs/install/replace-kube-proxy.md, or uninstall onenth",
+        remedy="follow docs/migrate.md, or uninstall onenth",
     )
     last_seen = time.monotonic()
     while time.monotonic() - last_seen < absence:

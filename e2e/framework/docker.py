@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from agent import __version__
+from agent.build import commit
 from e2e.framework.shell import TIMEOUT, CommandError, run, wait_equal
 from tests.support import programs
 from tests.support.paths import ROOT
@@ -190,7 +191,7 @@ class Docker:
         """Build ``IMAGE`` from the project's Dockerfile, and ``NEXT`` from ``IMAGE``."""
         if not self.pull(BASE):
             self._build_base_image()
-        version, revision = f"VERSION={__version__}", f"REVISION={_revision()}"
+        version, revision = f"VERSION={__version__}", f"REVISION={commit()}"
         self.build(ROOT, IMAGE, "--build-arg", version, "--build-arg", revision)
         with tempfile.TemporaryDirectory() as directory:
             Path(directory, "Dockerfile").write_text(f"FROM {IMAGE}\nLABEL onenth.dev/next=true\n")
@@ -242,13 +243,6 @@ def _read_proc_status(field: str) -> str:
         if line.startswith(f"{field}:"):
             return line.partition(":")[2].strip()
     raise DockerError(f"/proc/self/status has no {field}")
-
-
-def _revision() -> str:
-    try:
-        return run("git", "-C", str(ROOT), "rev-parse", "HEAD").stdout.strip()
-    except CommandError:
-        return "unknown"
 
 
 def _copy_settings(tree: Path) -> None:

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from agent import __version__
+from agent.build import build_version
 from agent.errors import InspectionError
 from kubectl_onenth.api.cluster_client import ClusterClient
 from kubectl_onenth.api.fan_out import fan_out
@@ -24,6 +24,7 @@ from kubectl_onenth.reports.responses import (
     check_agent,
     parse_version,
     timed_out,
+    unknown_version,
     unresponsive_node,
     version_mismatch,
 )
@@ -119,7 +120,7 @@ class AgentRunner:
         """Run commands in parallel, and return their decoded output in the same order.
 
         The result for a command is a ``NoResponse`` if it can't be run, times out or prints invalid
-        output, or if the agent's version differs from the plugin's.
+        output, or if the agent isn't known to be the same build as the plugin.
 
         Args:
             commands: The ``onenth`` arguments to run, each paired with a node.
@@ -164,7 +165,7 @@ class AgentRunner:
 
         If an image's version differs from the plugin's, we discard the output of every node that
         runs the image. One node that misreports its version could thus invalidate all the others,
-        so we confirm a mismatch on a second node if possible.
+        so we confirm a mismatch or a failure on a second node if possible.
         """
         by_image: dict[str, dict[str, ClusterNode]] = {}
         for node in responsive:
@@ -175,10 +176,9 @@ class AgentRunner:
             sampled = {image: nodes.popitem()[1] for image, nodes in by_image.items() if nodes}
             commands = [NodeCommand(node, ["--version"]) for node in sampled.values()]
             for image, output in zip(sampled, self._run_all(commands, self.timeout), strict=True):
-                # If the version can't be determined, ``_decode`` assumes that it matches.
                 if version := parse_version(output):
                     self._versions[image] = version
-                if version in {"", __version__}:
+                if version == build_version():
                     del by_image[image]
 
     def _decode(
@@ -189,10 +189,11 @@ class AgentRunner:
     ) -> T | NoResponse:
         if isinstance(output, NoResponse):
             return output
-        version = self._versions.get(node.agent.image if node.agent else "", __version__)
-        if version != __version__:
+        version = self._versions.get(node.agent.image if node.agent else "")
+        if version and version != build_version():
             return version_mismatch(version)
         try:
-            return decode(output)
+            result = decode(output)
         except InvalidResponseError as invalid:
             return NoResponse(NoResponseCause.ERROR, str(invalid))
+        return result if version else unknown_version()

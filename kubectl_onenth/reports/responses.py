@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from agent import __version__
+from agent.build import build_version
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -164,11 +164,17 @@ def version_mismatch(version: str) -> NoResponse:
     """Describe an agent whose output is unusable because its version differs from the plugin's."""
     return NoResponse(
         NoResponseCause.OTHER_VERSION,
-        f"agent version {version} does not match plugin version {__version__}",
-        f"Install version {version} of the plugin, or upgrade the agents to {__version__}. During"
-        " an upgrade, wait for the rollout to finish.",
+        f"agent version {version} does not match plugin version {build_version()}",
+        f"Install version {version} of the plugin, from the release or commit that the agents were"
+        " built from, or upgrade the agents. During an upgrade, wait for the rollout to finish.",
         version=version,
     )
+
+
+def unknown_version() -> NoResponse:
+    """Describe an agent whose output is unusable because it didn't report its version."""
+    remedy = "Check that 'onenth --version' works in the agent's pod."
+    return NoResponse(NoResponseCause.ERROR, "cannot determine the agent's version", remedy)
 
 
 def timed_out(seconds: float) -> NoResponse:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent import __version__
+from agent.build import build_version
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
     AgentState,
@@ -124,7 +124,7 @@ def _node_row(node: ClusterNode, response: Status | NoResponse) -> NodeRow:
             node=node.name, health=response.cause.value, version=response.version, pod=pod
         )
 
-    row = NodeRow(node=node.name, health=HEALTHY, version=__version__, pod=pod)
+    row = NodeRow(node=node.name, health=HEALTHY, version=build_version(), pod=pod)
     row = _with_status(row, response)
 
     if node.agent and not node.agent.is_ready:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 from click.testing import CliRunner
 
-from agent import __version__
 from agent.addresses import Family
+from agent.build import build_version
 from agent.cli.main import cli, load_command
 from agent.proxy.config.config_file import KUBE_PROXY
 from agent.proxy.config.loader import load
@@ -111,7 +111,7 @@ def test_flags_without_effect_are_reported_once() -> None:
 def test_version_prints_the_version_instead_of_running() -> None:
     """``--version`` must work without the node name and cluster that ``run`` otherwise needs."""
     result = CliRunner().invoke(cli, ["run", "--version"])
-    assert (result.exit_code, result.output) == (0, f"onenth, version {__version__}\n")
+    assert (result.exit_code, result.output) == (0, f"onenth, version {build_version()}\n")
 
 
 def test_write_config_to_produces_a_file_equivalent_to_the_flags(tmp_path: Path) -> None:

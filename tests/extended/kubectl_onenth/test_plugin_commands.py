@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
-from agent import __version__
 from agent.addresses import Family
+from agent.build import build_version
 from agent.diagnostics.top.statistics import EndpointRow
 from agent.failover.conditions import FailoverCondition
 from agent.report.agent_status import OtherNodes, QuarantinedService, UnprotectedNodes
@@ -148,13 +148,13 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
 
     assert result.stdout.startswith("problems on 2 of 7 nodes; 3 nodes not checked\n")
     assert table_rows(result.stdout) == [
-        ["node-1", "nftables", __version__, "Degraded", "12s", "3", "1", "2"],
+        ["node-1", "nftables", build_version(), "Degraded", "12s", "3", "1", "2"],
         ["node-2", "-", "-", "NoAgent", "-", "-", "-", "-"],
         ["node-3", "-", "-", "NotRunning", "-", "-", "-", "-"],
-        ["node-4", "iptables", __version__, "NotReady", "12s", "0", "0", "0"],
+        ["node-4", "iptables", build_version(), "NotReady", "12s", "0", "0", "0"],
         ["node-5", "-", "9.9.9", "OtherVersion", "-", "-", "-", "-"],
-        ["node-9", "iptables", __version__, "Healthy", "12s", "0", "0", "0"],
-        ["node-10", "iptables", __version__, "Healthy", "3h", "0", "0", "0"],
+        ["node-9", "iptables", build_version(), "Healthy", "12s", "0", "0", "0"],
+        ["node-10", "iptables", build_version(), "Healthy", "3h", "0", "0", "0"],
     ]
     assert result.exit_code == 2
 

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import __version__
+from agent.build import build_version
 from agent.report.checks.findings import Finding, FindingKind
 from kubectl_onenth.api import agent_runner, pod_exec
 from kubectl_onenth.api.kubeconfig import load_context
@@ -121,9 +122,32 @@ def test_agent_version_mismatch_is_an_error_with_a_suggested_fix(cluster: ExecCl
 
     assert error_of(cluster, "verify").startswith(
         f"Error: cannot query the agents: agent version 9.9.9 does not match plugin version"
-        f" {__version__}."
+        f" {build_version()}."
         " Install version 9.9.9 of the plugin"
     )
+
+
+@pytest.mark.parametrize("command", ["status", "verify", "explain svc/web", "top --once"])
+def test_an_agent_from_another_commit_of_the_same_version_is_an_error(
+    cluster: ExecCluster, command: str
+) -> None:
+    version = f"{__version__}+0a1b2c3d4e5f"
+    cluster.reset([FakeNode("other", printing({}), version=version)], *web_objects())
+
+    assert f"agent version {version} does not match" in error_of(cluster, *command.split())
+
+
+def test_one_agent_of_another_build_keeps_the_check_from_passing(cluster: ExecCluster) -> None:
+    other = FakeNode("other", with_rules(), version=f"{__version__}+0a1b2c3d4e5f")
+    cluster.reset([*healthy_nodes(2), other], *web_objects())
+
+    assert kubectl_onenth(cluster, "explain", "svc/web").exit_code == 2
+
+
+def test_agent_that_does_not_report_its_version_goes_unchecked(cluster: ExecCluster) -> None:
+    cluster.reset([*healthy_nodes(1), FakeNode("odd", with_rules(), version="")], *web_objects())
+
+    assert unchecked_nodes(cluster) == {"odd": ("Error", "cannot determine the agent's version")}
 
 
 def test_version_is_queried_once_per_image(cluster: ExecCluster) -> None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Self
 import yaml
 from aiohttp import web
 
-from agent import __version__
+from agent.build import build_version
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes import certificates
@@ -71,7 +71,7 @@ class FakeNode:
     ip: str = "192.0.2.10"
     external_ip: str = ""
     labels: dict[str, str] = dataclasses.field(default_factory=dict)
-    version: str = __version__
+    version: str = dataclasses.field(default_factory=build_version)
     image: str = ""
     args: Sequence[str] = ("run",)
     state: str = "running"

@@ -11,6 +11,8 @@ import os
 import sys
 from typing import Any
 
+from agent.build import commit
+
 #: Audit events for starting a process, accessing a file, compiling or executing code, and binding
 #: or connecting a socket.
 EVENTS = frozenset(
@@ -35,6 +37,7 @@ def watch(path: str) -> None:
 
 
 if __name__ == "__main__":
+    commit()  # runs git in a checkout, but not in an installed agent
     watch(os.environ["AUDITED"])
     from agent.cli.main import main
 

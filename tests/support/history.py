@@ -1,0 +1,38 @@
+"""The earlier commits whose stored formats the current code must keep opening."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.support import programs
+from tests.support.paths import ROOT
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+#: Add a commit when users have stored something that none of these writes.
+EARLIER_COMMITS = (
+    "1aa77137",  # the configuration file, Helm values, labels, annotations and kernel rules
+    "542eec94",  # kernel rules with write stamps
+)
+
+
+def check_out(commit: str, directory: Path) -> Path:
+    """Unpack a commit's code and deploy/ into a new subdirectory of ``directory``, and return it.
+
+    If this clone doesn't have the commit, skip the test, or fail it in CI.
+    """
+    argv = [programs.require("git"), "archive", commit, "agent", "kubectl_onenth", "deploy"]
+    archive = subprocess.run(argv, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode != 0:
+        report = pytest.fail if os.environ.get(programs.REQUIRE_PROGRAMS) else pytest.skip
+        reason = archive.stderr.decode().strip()
+        report(f"needs commit {commit} ({reason}): use a full clone, or `git fetch --unshallow`")
+    tree = directory / commit
+    tree.mkdir()
+    subprocess.run([programs.require("tar"), "-xC", tree], input=archive.stdout, check=True)
+    return tree
