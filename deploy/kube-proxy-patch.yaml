@@ -1,5 +1,4 @@
-# A patch for kube-proxy's DaemonSet that keeps it off onenth's nodes
-# (docs/install/replace-kube-proxy.md).
+# A patch for kube-proxy's DaemonSet that keeps it off onenth's nodes (docs/migrate.md).
 spec:
   template:
     spec:

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shell functions for the guides in docs/install/. Load them into bash or zsh with:
+# Shell functions for docs/migrate.md and docs/upgrade.md. Load them into bash or zsh with:
 #
 #   source deploy/migration.sh
 #
@@ -17,6 +17,9 @@
 
 # How many seconds to wait for a node's pods to become ready.
 MIGRATION_TIMEOUT=${MIGRATION_TIMEOUT:-300}
+# How many seconds to leave between two nodes. A node fails its load balancer's health checks while
+# it switches, and gets traffic again only after it has passed several.
+MIGRATION_PAUSE=${MIGRATION_PAUSE:-30}
 # How many seconds to wait for the control plane to accept a label or to schedule a pod.
 MIGRATION_CONTROL_PLANE_TIMEOUT=${MIGRATION_CONTROL_PLANE_TIMEOUT:-30}
 
@@ -33,9 +36,7 @@ patch_kube_proxy() {
   local default
   default=$(_default_proxy) || return
   if [[ $default == onenth ]]; then
-    # Once kube-proxy is parked, "helm rollback" could leave unlabeled nodes without a proxy.
-    _system_kubectl delete secrets --selector 'owner=helm,name=onenth,status!=deployed' \
-      && _set_kube_proxy_selector kube-proxy || return
+    _delete_dangerous_revisions && _set_kube_proxy_selector kube-proxy || return
   fi
   _system_kubectl patch daemonset kube-proxy --patch-file deploy/kube-proxy-patch.yaml \
     && _set_kubeadm_proxy_disabled true
@@ -59,7 +60,7 @@ migrate() {
   affinity=$(_system_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
   [[ $affinity == *onenth.dev/proxy* ]] \
     || _fail "Run patch_kube_proxy first, and make sure that no add-on manager reverts it." || return
-  _switch_nodes migrate "$_SUPPORTED_NODES" "$@"
+  _switch_nodes migrate onenth "$_SUPPORTED_NODES" "$@"
 }
 
 roll_back() {
@@ -78,7 +79,7 @@ roll_back() {
     _fail "The cleanup needs the image $image, which doesn't start. Undo the upgrade first."
     return
   fi
-  _switch_nodes roll_back "$_SUPPORTED_NODES,onenth.dev/proxy" "$@"
+  _switch_nodes roll_back kube-proxy "$_SUPPORTED_NODES,onenth.dev/proxy" "$@"
 }
 
 wait_for_agent() {
@@ -115,6 +116,21 @@ _label_default_nodes() {
     || kubectl label nodes -l "$_SUPPORTED_NODES,!onenth.dev/proxy" onenth.dev/proxy=onenth >/dev/null
 }
 
+# Deletes the Helm revisions that run no agent on unlabeled nodes. Once kube-proxy is parked, a
+# "helm rollback" to one of them would leave those nodes without a proxy.
+_delete_dangerous_revisions() {
+  local release='owner=helm,name=onenth' revisions revision manifest
+  revisions=$(_system_kubectl get secrets --selector "$release,status!=deployed" \
+    -o 'jsonpath={.items[*].metadata.labels.version}') || return
+  # shellcheck disable=SC2116 # zsh splits the output of a command, but not a variable
+  for revision in $(echo "$revisions"); do
+    manifest=$(helm get manifest onenth --namespace kube-system --revision "$revision") || return
+    if [[ $manifest != *'args: [run]'* || $manifest == *'onenth.dev/proxy: onenth'* ]]; then
+      _system_kubectl delete secrets --selector "$release,version=$revision" || return
+    fi
+  done
+}
+
 _set_kube_proxy_selector() {
   _system_kubectl patch daemonset kube-proxy -p "spec: {template: {spec: {nodeSelector: {onenth.dev/proxy: $1}}}}"
 }
@@ -129,12 +145,12 @@ _set_kubeadm_proxy_disabled() {
     && _system_kubectl patch configmap kubeadm-config -p "$config"
 }
 
-# Usage: _switch_nodes migrate|roll_back SELECTOR NODE...|--all
+# Usage: _switch_nodes migrate|roll_back NEW-PROXY SELECTOR NODE...|--all
 # Skips nodes that are already down. Stops at any other failure, even if it is the node going down,
 # because the switch may have caused it and would do the same to the next node.
 _switch_nodes() {
-  local action=$1 selector=$2 nodes node result down=''
-  shift 2
+  local action=$1 proxy=$2 selector=$3 nodes node state switched='' result down=''
+  shift 3
   _label_default_nodes || return
   case ${1-} in
     --all) nodes=$(kubectl get nodes --selector "$selector" -o name) || return ;;
@@ -144,6 +160,14 @@ _switch_nodes() {
 
   # shellcheck disable=SC2013 # node names have no spaces
   for node in $(cut -d / -f 2 <<<"$nodes"); do
+    state=$(_node_state "$node") || return
+    if [[ $state == True/* && $state != */"$proxy" ]]; then
+      if [[ -n $switched ]]; then
+        echo "Waiting $MIGRATION_PAUSE seconds for load balancers to see $switched healthy again."
+        sleep "$MIGRATION_PAUSE" || return
+      fi
+      switched=$node
+    fi
     "_${action}_node" "$node" && result=0 || result=$?
     case $result in
       0) echo "$node: done" ;;

@@ -15,7 +15,7 @@ kubeProxyConfig:
   kubeconfigKey: kubeconfig.conf
 
 migration:
-  # Select each node's proxy with the onenth.dev/proxy label (docs/install/replace-kube-proxy.md).
+  # Select each node's proxy with the onenth.dev/proxy label (docs/migrate.md).
   # The agent runs on nodes labeled "onenth". On nodes labeled "kube-proxy", a second DaemonSet
   # removes onenth's rules.
   enabled: false
@@ -45,7 +45,7 @@ failover: ""
 # (docs/debug.md).
 observe: false
 # Replace the agents with pods that remove onenth's rules, before you uninstall the chart. This takes
-# all Services down (docs/install/upgrade-and-uninstall.md).
+# all Services down (docs/upgrade.md).
 cleanup: false
 # Any other settings, as a map of the ONENTH_* environment variables in
 # docs/reference/configuration.md.

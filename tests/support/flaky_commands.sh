@@ -13,6 +13,7 @@ helm() { _flaky helm "$@"; }
 _flaky() {
   local call=${*/#pod\/*/POD} is_change=true attempts
   call=${call//$'\n'/ }
+  call=${call% --revision *} # every attempt adds a revision, just as it can replace a pod
   case " $call " in
     *' get '* | *' --local '* | *' --dry-run='* | *' status '* | *' history '*)
       is_change=false

@@ -76,6 +76,34 @@ top-level context in "root", and optionally more match expressions in "expressio
 {{- set $affinity "nodeAffinity" $nodeAffinity | toYaml }}
 {{- end }}
 
+{{- /* The fields of the agent's pod spec that select its nodes. */ -}}
+{{- define "onenth.placement" -}}
+{{- $defaultProxy := include "onenth.defaultProxy" . -}}
+nodeSelector:
+  {{- $migrated := eq $defaultProxy "kube-proxy" | ternary (dict "onenth.dev/proxy" "onenth") dict }}
+  {{- include "onenth.merged" (list (dict "kubernetes.io/os" "linux") .Values.nodeSelector $migrated) | nindent 2 }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+affinity:
+  {{- $notRolledBack := fromYaml "{key: onenth.dev/proxy, operator: NotIn, values: [kube-proxy]}" }}
+  {{- $expressions := eq $defaultProxy "onenth" | ternary (list $notRolledBack) list }}
+  {{- include "onenth.affinity" (dict "root" . "expressions" $expressions) | nindent 2 }}
+{{- end }}
+
+{{- /* Non-empty if the user's values can keep the agent off a supported node. */ -}}
+{{- define "onenth.skipsNodes" -}}
+{{- $effects := list }}
+{{- range .Values.tolerations }}
+{{- if and (not .key) (not (hasKey . "tolerationSeconds")) }}{{ $effects = append $effects (.effect | default "any") }}{{ end }}
+{{- end }}
+{{- $toleratesAll := or (has "any" $effects) (and (has "NoSchedule" $effects) (has "NoExecute" $effects)) }}
+{{- $selector := omit (.Values.nodeSelector | default dict) "kubernetes.io/os" }}
+{{- $affinity := ((.Values.affinity).nodeAffinity).requiredDuringSchedulingIgnoredDuringExecution }}
+{{- if or $selector $affinity (not $toleratesAll) }}true{{ end }}
+{{- end }}
+
 {{- define "onenth.image" -}}
 {{- $problem := "image.repository is not set. If you installed a release, use that release's chart instead of a checkout's. Otherwise, set it to the image that you pushed" -}}
 {{ required $problem .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
@@ -87,13 +115,6 @@ Extract the port from an address such as 0.0.0.0:80 or [::]:80. Empty if there i
 */ -}}
 {{- define "onenth.port" -}}
 {{ regexFind `(^[^:]*|\]):[0-9]+$` . | splitList ":" | last }}
-{{- end }}
-
-{{- /*
-The name of the ConfigMap that holds kube-proxy's configuration, or empty if none is used.
-*/ -}}
-{{- define "onenth.kubeProxyConfigMap" -}}
-{{- with .Values.kubeProxyConfig }}{{ .configMap | default "" }}{{ end }}
 {{- end }}
 
 {{- /*
@@ -126,7 +147,7 @@ resources:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 volumeMounts:
-  {{- if include "onenth.kubeProxyConfigMap" . }}
+  {{- if .Values.kubeProxyConfig.configMap }}
   - name: kube-proxy-config
     mountPath: /var/lib/kube-proxy
     readOnly: true
@@ -142,7 +163,7 @@ volumeMounts:
 Non-empty in migration mode, where the onenth.dev/proxy label selects each node's proxy.
 */ -}}
 {{- define "onenth.migrating" -}}
-{{- if (.Values.migration).enabled }}
+{{- if .Values.migration.enabled }}
 {{- if .Values.observe }}
 {{- fail "migration.enabled can't be combined with observe, because migrated nodes would have no proxy: uninstall the release that is in observe mode, and install it without that value" }}
 {{- end }}true
@@ -151,7 +172,7 @@ Non-empty in migration mode, where the onenth.dev/proxy label selects each node'
 
 {{- /* The proxy for nodes without that label in migration mode, and otherwise empty. */ -}}
 {{- define "onenth.defaultProxy" -}}
-{{- if include "onenth.migrating" . }}{{ .Values.migration.defaultProxy | default "kube-proxy" }}{{ end }}
+{{- if include "onenth.migrating" . }}{{ .Values.migration.defaultProxy }}{{ end }}
 {{- end }}
 
 {{- /* Non-empty if the pod needs the init container that sets sysctls. */ -}}
@@ -165,7 +186,7 @@ top-level values such as apiServer.
 */ -}}
 {{- define "onenth.settings" -}}
 {{- $settings := dict }}
-{{- if include "onenth.kubeProxyConfigMap" . }}
+{{- if .Values.kubeProxyConfig.configMap }}
 {{- $_ := set $settings "ONENTH_CONFIG" (print "/var/lib/kube-proxy/" .Values.kubeProxyConfig.configKey) }}
 {{- with .Values.kubeProxyConfig.kubeconfigKey }}
 {{- $_ := set $settings "ONENTH_KUBECONFIG" (print "/var/lib/kube-proxy/" .) }}
@@ -197,7 +218,7 @@ million as 1e+06.
 Default to bind addresses that the probes and Prometheus can reach, overriding kube-proxy's
 configuration file.
 */}}
-{{- if and (include "onenth.kubeProxyConfigMap" .) (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
+{{- if and .Values.kubeProxyConfig.configMap (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
 {{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" "0.0.0.0:10256" }}
 {{- end }}
 {{- if and .Values.monitoring.enabled (not $settings.ONENTH_METRICS_BIND_ADDRESS) }}

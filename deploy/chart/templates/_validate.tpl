@@ -5,7 +5,7 @@ the ConfigMap in the same release. In those cases the kubelet reports a missing 
 FailedMount event.
 */ -}}
 {{- define "onenth.validateKubeProxyConfig" -}}
-{{- $name := include "onenth.kubeProxyConfigMap" . }}
+{{- $name := .Values.kubeProxyConfig.configMap }}
 {{- $namespace := include "onenth.namespace" . }}
 {{- if and $name .Chart.IsRoot }}
   {{- with lookup "v1" "ConfigMap" $namespace $name }}
@@ -55,7 +55,7 @@ with the top-level context in "root" and the ConfigMap object in "configMap".
     {{- end }}
     {{- $remedy := printf "set kubeProxyConfig.%s to one of %q" $field $keys }}
     {{- if not $keys }}
-      {{- $remedy = printf "recreate it with kube-proxy's %s, which some clusters keep elsewhere (see \"Other distributions\" in docs/install/replace-kube-proxy.md)" $content }}
+      {{- $remedy = printf "recreate it with kube-proxy's %s, which some clusters keep elsewhere (see \"Other distributions\" in docs/migrate.md)" $content }}
     {{- end }}
     {{- fail (printf "%s %s: %s" $where $problem $remedy) }}
   {{- end }}
@@ -108,23 +108,32 @@ when there is a digest, so the nodes would keep running the old image under the 
 {{- end }}
 
 {{- /*
-Fail if migration mode would leave unlabeled nodes, including new ones, without a proxy. The lookup
-of the namespace tells whether there is a cluster to ask.
+Fail if the migration's values would leave unlabeled nodes, including new ones, without a proxy or
+with two. The lookup of the namespace tells whether there is a cluster to ask.
 */ -}}
 {{- define "onenth.validateMigration" -}}
 {{- $defaultProxy := include "onenth.defaultProxy" . }}
+{{- $hasCluster := lookup "v1" "Namespace" "" "kube-system" }}
+{{- $kubeProxy := lookup "apps/v1" "DaemonSet" "kube-system" "kube-proxy" }}
+{{- $agents := lookup "apps/v1" "DaemonSet" (include "onenth.namespace" .) "onenth" }}
+{{- $oldDefault := dig "metadata" "labels" "onenth.dev/default-proxy" "" $agents }}
+{{- $oldPlacement := pick (dig "spec" "template" "spec" dict $agents) "nodeSelector" "tolerations" "affinity" }}
 {{- if eq $defaultProxy "onenth" }}
-  {{- $selectsNodes := or (omit (.Values.nodeSelector | default dict) "kubernetes.io/os") ((.Values.affinity).nodeAffinity).requiredDuringSchedulingIgnoredDuringExecution }}
-  {{- if or $selectsNodes (not (has (dict "operator" "Exists") (.Values.tolerations | default list))) }}
+  {{- /* On the way back from a cluster without kube-proxy, the skipped nodes have no proxy to lose. */}}
+  {{- $isUnchanged := and (eq $oldDefault "onenth") (eq (toJson $oldPlacement) (include "onenth.placement" . | fromYaml | toJson)) }}
+  {{- if and (include "onenth.skipsNodes" .) (or $kubeProxy (not $hasCluster)) (not $isUnchanged) }}
     {{- fail "onenth can't be the default proxy while nodeSelector, affinity or tolerations keep it off some nodes, which would have no proxy: reset those values, or label new nodes as they register" }}
   {{- end }}
-{{- else if and $defaultProxy (lookup "v1" "Namespace" "" "kube-system") }}
-  {{- $kubeProxy := lookup "apps/v1" "DaemonSet" "kube-system" "kube-proxy" }}
+{{- else if not $defaultProxy }}
+  {{- if and $kubeProxy (eq $oldDefault "kube-proxy") (not .Values.observe) }}
+    {{- fail "without migration.enabled, the agent would compete with kube-proxy for unlabeled nodes: see \"Make onenth the default\" in docs/migrate.md" }}
+  {{- end }}
+{{- else if $hasCluster }}
   {{- if not $kubeProxy }}
-    {{- fail "migration.enabled needs the DaemonSet kube-system/kube-proxy, which serves the unlabeled nodes: see \"If the cluster has no kube-proxy\" in docs/install/roll-back.md" }}
+    {{- fail "migration.enabled needs the DaemonSet kube-system/kube-proxy, which serves the unlabeled nodes: see \"If the cluster has no kube-proxy\" in docs/migrate.md" }}
   {{- end }}
   {{- if dig "spec" "template" "spec" "nodeSelector" "onenth.dev/proxy" "" $kubeProxy }}
-    {{- fail "kube-proxy is parked, so unlabeled nodes would have no proxy: set migration.defaultProxy=onenth, or see \"Make onenth the default\" in docs/install/replace-kube-proxy.md" }}
+    {{- fail "kube-proxy is parked, so unlabeled nodes would have no proxy: set migration.defaultProxy=onenth, or see \"Make onenth the default\" in docs/migrate.md" }}
   {{- end }}
   {{- include "onenth.validateAgentsAreLabeled" . }}
 {{- end }}

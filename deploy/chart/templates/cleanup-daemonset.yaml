@@ -1,6 +1,6 @@
 {{- $isRollback := include "onenth.migrating" . }}
 {{- if and .Values.cleanup (or $isRollback .Values.observe) }}
-{{- fail "cleanup can't be combined with migration.enabled or observe, because kube-proxy is still installed: see \"Uninstall\" in docs/install/upgrade-and-uninstall.md" }}
+{{- fail "cleanup can't be combined with migration.enabled or observe, because kube-proxy is still installed: see \"Uninstall\" in docs/upgrade.md" }}
 {{- end }}
 {{- if or $isRollback .Values.cleanup }}
 {{- $name := $isRollback | empty | ternary "onenth-cleanup" "onenth-rollback" }}

@@ -58,17 +58,7 @@ spec:
       priorityClassName: {{ quote . }}
       {{- end }}
       terminationGracePeriodSeconds: 10
-      nodeSelector:
-        {{- $migrated := eq $defaultProxy "kube-proxy" | ternary (dict "onenth.dev/proxy" "onenth") dict }}
-        {{- include "onenth.merged" (list (dict "kubernetes.io/os" "linux") .Values.nodeSelector $migrated) | nindent 8 }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      affinity:
-        {{- $notRolledBack := fromYaml "{key: onenth.dev/proxy, operator: NotIn, values: [kube-proxy]}" }}
-        {{- $expressions := eq $defaultProxy "onenth" | ternary (list $notRolledBack) list }}
-        {{- include "onenth.affinity" (dict "root" . "expressions" $expressions) | nindent 8 }}
+      {{- include "onenth.placement" . | nindent 6 }}
       {{- with .Values.podSecurityContext }}
       securityContext:
         {{- toYaml . | nindent 8 }}
@@ -113,7 +103,7 @@ spec:
           {{- toYaml . | nindent 10 }}
           {{- end }}
       volumes:
-        {{- with include "onenth.kubeProxyConfigMap" . }}
+        {{- with .Values.kubeProxyConfig.configMap }}
         - name: kube-proxy-config
           configMap:
             name: {{ quote . }}

@@ -118,12 +118,21 @@ def test_values_that_need_an_agent_cannot_be_combined_with_observe(value: str) -
         "nodeSelector.pool=blue",
         f"{AFFINITY}[0].matchExpressions[0].key=pool",
         "tolerations[0].key=pool",
+        "tolerations[0].operator=Exists,tolerations[0].effect=NoSchedule",
     ],
 )
 def test_onenth_can_only_be_the_default_if_it_runs_on_every_node(value: str) -> None:
     values = f"migration.enabled=true,migration.defaultProxy=onenth,{value}"
     done = run("template", "onenth", str(CHART), IMAGE, "--set", values)
     assert "onenth can't be the default proxy" in done.stderr
+
+
+def test_onenth_can_be_the_default_if_its_tolerations_add_up_to_all_taints() -> None:
+    template(
+        "migration.enabled=true,migration.defaultProxy=onenth",
+        "tolerations[0].operator=Exists,tolerations[0].effect=NoSchedule",
+        "tolerations[1].operator=Exists,tolerations[1].effect=NoExecute",
+    )
 
 
 def test_the_chart_passes_helm_lint() -> None:

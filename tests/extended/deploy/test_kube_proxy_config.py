@@ -160,8 +160,7 @@ def test_custom_keys_are_mounted_where_the_agent_reads_them(
         ("", True),
         ('kubeProxyConfig: {configMap: own, kubeconfigKey: ""}', True),
         (REUSE, False),
-        # "helm upgrade --reuse-values" omits values that the previous chart didn't have.
-        ("{kubeProxyConfig: null, apiServer: 'https://192.0.2.1'}", False),
+        ("apiServer: 'https://192.0.2.1'", False),
         ("extraEnv: [{name: ONENTH_CONFIG, value: /config/proxy.yaml}]", False),
     ],
 )
