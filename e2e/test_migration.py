@@ -1,4 +1,4 @@
-"""Run the commands in the "Replace kube-proxy" and "Roll back" guides under continuous traffic."""
+"""Run the commands in docs/migrate.md under continuous traffic."""
 
 from __future__ import annotations
 
@@ -35,5 +35,4 @@ def test_migrating_all_nodes_and_rolling_back_fails_no_connection(
 
         operator.follow(Section.ROLL_BACK_ALL)
         observer.check_step(onenth_nodes=[])
-        assert "onenth-rollback   3       3" in operator.follow(Section.CHECK_ROLLBACK)
         operator.follow(Section.UNDO_DEFAULT, Section.UNINSTALL)

@@ -9,7 +9,7 @@ import pytest
 from e2e.framework.agents import SELECTOR
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError, wait_for
-from tests.support.deploy.guides import Section
+from tests.support.deploy.guides import SET, Section
 
 if TYPE_CHECKING:
     from e2e.framework.cluster import Cluster
@@ -18,10 +18,7 @@ if TYPE_CHECKING:
 
 def make_agent_crash_loop(cluster: Cluster, operator: Operator) -> None:
     """Give onenth's Helm release an invalid setting, and wait until an agent has restarted."""
-    operator.shell(
-        f"helm upgrade onenth deploy/chart -n {SYSTEM} --reuse-values"
-        " --set settings.ONENTH_IPTABLES_SYNC_PERIOD=often"
-    )
+    operator.shell(f"{SET} settings.ONENTH_IPTABLES_SYNC_PERIOD=often")
     restarts = ("get", "pods", "-n", SYSTEM, "-l", SELECTOR, "-o", "jsonpath={..restartCount}")
     wait_for("the agent crashes", lambda: any(map(int, cluster.kubectl(*restarts).split())))
 
@@ -31,14 +28,13 @@ def test_a_canary_that_cannot_start_ends_up_on_kube_proxy(
     observer: Observer, operator: Operator
 ) -> None:
     """``migrate`` has to recognize the states that a real kubelet reports, and give up early."""
-    upgrade = f"helm upgrade onenth deploy/chart -n {SYSTEM} --reuse-values --set"
     with observer.no_connection_fails():
         operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY)
         for values, error in (
             ("image.repository=typo.invalid/onenth", "the onenth-rollback pod can't start"),
             ("image.repository=onenth,settings.ONENTH_API_READ_TIMEOUT=x", "is not a duration"),
         ):
-            operator.shell(f"{upgrade} {values}")
+            operator.shell(f"{SET} {values}")
             with pytest.raises(CommandError, match=error):
                 operator.follow(Section.MIGRATE_CANARY)
             observer.check_step(onenth_nodes=[])
@@ -52,9 +48,7 @@ def test_rolling_back_a_crash_looping_canary_fails_no_connection(
         assert "mode: nftables" in operator.follow(Section.CHECK_MODE)
         operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.MIGRATE_CANARY)
         observer.check_step(onenth_nodes=cluster.nodes[:1])
-        # Also try the commands in the guide to migrating from IPVS. They are read-only, so they
-        # work even though this cluster doesn't use IPVS.
-        assert 'scheduler: ""' in operator.follow(Section.CHECK_IPVS_SCHEDULER)
+        # This step of a migration from IPVS is read-only, so it works on any cluster.
         operator.check(Section.CHECK_IPVS_CANARY)
 
         make_agent_crash_loop(cluster, operator)
@@ -78,13 +72,13 @@ def test_switching_to_nftables_mode_and_back_fails_no_connection(
 ) -> None:
     operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.MIGRATE_ALL)
     with observer.no_connection_fails():
-        output = operator.follow(Section.CHECK_KERNELS, Section.SWITCH_CANARY)
+        output = operator.follow(Section.TRY_ONE_NODE)
         assert "removed leftovers from another proxy mode" in output
         assert installed_modes(cluster) == [{"nftables"}, {"iptables"}, {"iptables"}]
 
-        for section, mode in ((Section.SWITCH_ALL, "nftables"), (Section.SWITCH_BACK, "iptables")):
-            operator.check(section)
-            operator.check(Section.CHECK_SWITCH)
+        for mode in ("nftables", "iptables"):
+            operator.shell(f"{SET} settings.ONENTH_PROXY_MODE={mode}")
+            operator.follow(Section.CONTINUE_ROLLOUT)
             assert installed_modes(cluster) == [{mode}] * 3
             observer.check_step(onenth_nodes=cluster.nodes)
 

@@ -193,7 +193,7 @@ class DocsRunner:
         setting = '{name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}'
         overlay = re.sub(r"( +)env: &settings\n", rf"\g<0>\1  - {setting}\n", overlay)
         self.shell("mkdir my-cluster; cat > my-cluster/kustomization.yaml", overlay)
-        images = f"registry.example/{IMAGE} registry.example/onenth:0.2.0"
+        images = f"registry.example/{IMAGE} registry.example/onenth:9.0.0"
         self.host(f"docker tag {images}; kind load docker-image {images}; docker rmi {images}")
 
     def set_version(self, version: str = __version__) -> None:
@@ -223,8 +223,8 @@ class DocsRunner:
             self.shell(f"docker exec {node} sh -c 'echo 0 > {sysctl}'")
 
     def configure_kube_proxy(self, mode: str) -> None:
-        """Set kube-proxy's mode, and the conntrack options that roll-back.md gives for kind."""
-        paragraph = self._read_snippet("install/roll-back.md", r"On kind, .*?\n\n")
+        """Set kube-proxy's mode, and the conntrack options that migrate.md gives for kind."""
+        paragraph = self._read_snippet("migrate.md", r"On kind, .*?\n\n")
         settings = re.findall(r"`(\w+): (\w+)`", paragraph)
         text = self.shell(f"{KUBECTL} get configmap kube-proxy -o yaml")
         for key, value in (*settings, ("mode", mode)):

@@ -1,4 +1,4 @@
-"""Run the commands in docs/install/ that migrate from kube-proxy, roll back and switch modes.
+"""Run the documented commands that migrate from kube-proxy, roll back and switch modes.
 
 An ``Operator`` runs sections of the guides, while an ``Observer`` checks their effect on clients.
 The *canary* is the first node to be migrated.
@@ -49,6 +49,7 @@ class Operator:
         env = install_plugin(directory, cluster.kubectl.kubeconfig)
         # Drop the HELM_* environment variables, which could point Helm at another cluster.
         self._env = {key: value for key, value in env.items() if not key.startswith("HELM_")}
+        self._env["MIGRATION_PAUSE"] = "3"  # enough for HAProxy
 
     def shell(self, script: str) -> str:
         """Run a script and return its standard output. Raises CommandError if it fails."""

@@ -70,14 +70,14 @@ KIND_SCENARIOS = {
         host helm upgrade --install onenth deploy/chart *apiServer=*
         host * status daemonset/onenth
         check_service
-        set_version 0.2.0
-        host helm upgrade onenth * --reset-then-reuse-values
-        agents 3 => :0.2.0
+        set_version 9.0.0
+        host helm upgrade * image.tag=
+        agents 3 => :9.0.0
         check_service
         set_version
         host helm history *
         host helm rollback *
-        agents 3 => ^(?!.*:0.2.0)
+        agents 3 => ^(?!.*:9.0.0)
         host helm upgrade * resources.limits.memory=768Mi
         agents 3
     """,

@@ -155,7 +155,7 @@ def test_the_documented_copy_is_immutable_and_keeps_only_the_data(server: RealAp
         "ownerReferences": [{"apiVersion": "v1", "kind": "Addon", "name": "proxy", "uid": "1"}],
     }
     create_config_map(server, metadata, kubeadm.kube_proxy_files())
-    example, _ = read_examples("docs/install/replace-kube-proxy.md", "Install onenth")
+    example, _ = read_examples("docs/migrate.md", "Install onenth")
     variables = f"KUBECONFIG={server.kubeconfig('admin')}", f"HOME={server.directory}"
 
     server.namespace.run(

@@ -1,4 +1,4 @@
-"""Follow the guides in docs/install/ on simulated nodes, while commands, pods and nodes fail.
+"""Follow the installation guides on simulated nodes, while commands, pods and nodes fail.
 
 The API server, the DaemonSet controller, Helm and kubectl are real. Commands that need a kubelet,
 such as ``kubectl exec``, are left to the tests in e2e/.
@@ -18,6 +18,7 @@ import pytest
 import yaml
 
 from agent import __version__
+from agent.build import build_version
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from tests.extended.deploy import kubeadm
 from tests.extended.deploy.simulated_nodes import (
@@ -30,7 +31,8 @@ from tests.extended.deploy.simulated_nodes import (
 from tests.support import programs
 from tests.support.deploy import guides
 from tests.support.deploy.doc_commands import yaml_example
-from tests.support.deploy.guides import Section
+from tests.support.deploy.guides import SET, Section
+from tests.support.history import EARLIER_COMMITS, check_out
 from tests.support.node_types import LINUX, SUPPORTED, UNSUPPORTED
 from tests.support.paths import DEPLOY, ROOT
 from tests.support.real_api_server import RealApiServer
@@ -49,8 +51,7 @@ CANARY, OTHER = "worker-1", "worker-2"
 KUBE_PROXY, ONENTH = "kube-proxy", "onenth"
 ONE_PROXY = frozenset({KUBE_PROXY, ONENTH})
 BOTH = "kube-proxy and onenth and stale rules"
-SET = "helm upgrade onenth deploy/chart -n kube-system --reset-then-reuse-values --set"
-NEEDS_KUBELET = re.compile(r"kubectl .*\b(exec|logs) ")
+NEEDS_KUBELET = re.compile(r"kubectl (onenth|.*\b(exec|logs)) ")
 MAX_ATTEMPTS = 30
 SHOP_SERVICES = "/api/v1/namespaces/shop/services"
 KUBEADM_CONFIG = {
@@ -78,6 +79,7 @@ class Reader:
             "HOME": str(nodes.api.directory),
             "PATH": programs.search_path(),
             "CALLS": str(directory / "calls"),
+            "MIGRATION_PAUSE": "0",
         }
 
     def start(self, script: str) -> subprocess.Popen[str]:
@@ -309,9 +311,7 @@ def _shop(reader: Reader) -> Iterator[Reader]:
 # upgrade steps and defaults ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "section", [Section.FIND_EXTERNAL_IPS, Section.INSTALL_ALONGSIDE, Section.OTHER_DISTRIBUTIONS]
-)
+@pytest.mark.parametrize("section", [Section.FIND_EXTERNAL_IPS, Section.INSTALL_ALONGSIDE])
 def test_the_first_command_lists_the_external_ips_in_use(shop: Reader, section: Section) -> None:
     assert shop.run(section.examples[0].command) == (0, "shop/web 198.51.100.7\n")
 
@@ -428,12 +428,11 @@ def test_each_command_that_adds_kube_proxy_to_a_cluster_can_fail_and_be_repeated
 
 
 def test_each_command_of_a_mode_switch_can_fail_and_be_repeated(installed: Reader) -> None:
-    installed.persist(Section.SWITCH_CANARY)
+    installed.persist(Section.TRY_ONE_NODE)
     assert "ONENTH_PROXY_MODE" not in installed.settings(OTHER)
 
-    for section, mode in ((Section.SWITCH_ALL, "nftables"), (Section.SWITCH_BACK, "iptables")):
-        installed.persist(section)
-        assert installed.settings(OTHER)["ONENTH_PROXY_MODE"] == mode
+    installed.persist(Section.CONTINUE_ROLLOUT)
+    assert installed.settings(OTHER)["ONENTH_PROXY_MODE"] == "nftables"
 
 
 @pytest.mark.parametrize("source", ["checkout", "release"])
@@ -457,6 +456,83 @@ def test_changes_and_upgrades_keep_the_image_and_earlier_settings(
     assert reader.agent(OTHER)["image"] == f"{image}:9.0.0"
     assert reader.settings(OTHER)["ONENTH_FAILOVER"] == "retry"
     assert reader.settings(OTHER)["ONENTH_API_SERVER"] == "https://192.0.2.10:6443"
+
+
+def test_an_upgrade_from_a_checkout_gives_the_agents_the_image_that_was_pushed(
+    installed: Reader, tmp_path: Path
+) -> None:
+    docker = tmp_path / "bin/docker"
+    docker.parent.mkdir()
+    docker.write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/docker.log\n', "utf-8")
+    docker.chmod(0o755)
+    installed.variables["PATH"] = f"{docker.parent}:{installed.variables['PATH']}"
+    installed.edits[r"\bmake "] = f"make --no-print-directory -C {ROOT} "
+
+    installed.follow(Section.UPGRADE_CHECKOUT)
+
+    image = installed.agent(OTHER)["image"]
+    assert image == f"registry.example/onenth:{build_version().replace('+', '-')}"
+    assert (tmp_path / "docker.log").read_text("utf-8").endswith(f"push {image}\n")
+
+
+def test_an_upgrade_to_a_release_drops_the_tag_of_a_checkout(installed: Reader) -> None:
+    installed.set_values("image.tag=earlier")
+
+    installed.follow(Section.UPGRADE)
+
+    assert installed.agent(OTHER)["image"] == f"registry.example/onenth:{__version__}"
+
+
+@pytest.mark.parametrize("commit", EARLIER_COMMITS)
+def test_the_upgrade_steps_finish_an_earlier_commits_migration(reader: Reader, commit: str) -> None:
+    add_kube_proxy(reader.nodes)
+    add_kubeadm_config(reader.nodes, KUBEADM_CONFIG)
+    current = reader.directory
+    reader.directory = check_out(commit, current)
+    reader.edits["--reset-then-reuse-values"] = r"\g<0> -f deploy/chart/values.yaml"
+    reader.follow(Section.INSTALL)
+    patch = "patch daemonset kube-proxy --patch-file deploy/kube-proxy-patch.yaml"
+    assert reader.run(f"kubectl -n kube-system {patch}")[0] == 0
+    assert reader.run("kubectl label nodes --all onenth.dev/proxy=onenth")[0] == 0
+    reader.expect(ONENTH, ONENTH)
+
+    reader.directory, reader.edits = current, {}
+    reader.follow(Section.UPGRADE, Section.PATCH_ONCE)
+    assert reader.agent(OTHER)["image"] == f"registry.example/onenth:{__version__}"
+    assert reader.kubeadm_config() == KUBEADM_CONFIG | {"proxy": {"disabled": True}}
+
+    reader.follow(Section.PARK_INSTEAD)
+    reader.expect_on_new_node(ONENTH)
+
+
+@pytest.mark.parametrize("section", [Section.MIGRATE_ALL, Section.ROLL_BACK_ALL])
+def test_load_balancers_get_time_between_two_nodes_that_switch(
+    request: pytest.FixtureRequest, section: Section
+) -> None:
+    is_migrating = section is Section.MIGRATE_ALL
+    reader: Reader = request.getfixturevalue("prepared" if is_migrating else "migrated")
+    del reader.variables["MIGRATION_PAUSE"]
+    sleep = 'sleep() { (($1 == 1)) || echo "slept $1"; command sleep 0.2; }'
+    command = f"{sleep}\n{next(reader.commands(section))}"
+
+    def steps() -> list[str]:
+        return re.findall(r"\S+: done|slept \d+", reader.run(command)[1])
+
+    assert steps() == [f"{CANARY}: done", "slept 30", f"{OTHER}: done"]
+    assert steps() == [f"{CANARY}: done", f"{OTHER}: done"]
+
+
+def test_a_cluster_without_kube_proxy_can_roll_back_with_custom_tolerations(
+    installed: Reader,
+) -> None:
+    installed.set_values("tolerations[0].key=pool,tolerations[0].operator=Exists")
+
+    installed.follow(Section.ENABLE_MIGRATION)
+    add_kube_proxy(installed.nodes)
+    installed.follow(Section.PATCH_AGAIN, Section.CHANGE_SETTING, Section.ROLL_BACK_ALL)
+    installed.follow(Section.UNDO_DEFAULT, Section.UNINSTALL)
+
+    installed.expect(KUBE_PROXY, KUBE_PROXY)
 
 
 # steps in the wrong order -----------------------------------------------------------------------
@@ -527,6 +603,12 @@ def test_the_chart_refuses_to_take_the_agent_from_an_unlabeled_node(installed: R
     assert "would lose its agent" in installed.run(f"{SET} migration.enabled=true")[1]
 
 
+def test_the_chart_refuses_to_end_a_migration_while_kube_proxy_is_the_default(
+    migrated: Reader,
+) -> None:
+    assert "would compete with kube-proxy" in migrated.run(f"{SET} migration.enabled=false")[1]
+
+
 def test_the_cleanup_refuses_to_run_during_a_migration(prepared: Reader) -> None:
     assert "kube-proxy is still installed" in prepared.fail(Section.CLEAN_UP_WITH_HELM)
 
@@ -550,6 +632,23 @@ def test_no_helm_revision_takes_the_proxy_from_an_unlabeled_node(prepared: Reade
     for revision in (1, 2, 3):
         prepared.run(f"helm rollback onenth {revision} -n kube-system")
         assert stays(lambda: prepared.nodes.proxies()["new"] == ONENTH, 1)
+
+
+def test_patching_kube_proxy_keeps_the_revisions_that_serve_unlabeled_nodes(parked: Reader) -> None:
+    parked.shell = "zsh"
+    parked.set_values("failover=retry")
+    parked.set_values("failover=full")
+
+    parked.follow(Section.PATCH_KUBE_PROXY)
+
+    history = yaml.safe_load(parked.run("helm history onenth -n kube-system -o yaml")[1])
+    assert [entry["revision"] for entry in history] == [2, 3, 4]
+
+
+def test_the_chart_refuses_new_tolerations_while_kube_proxy_is_parked(parked: Reader) -> None:
+    values = "tolerations[0].key=pool,tolerations[0].operator=Exists"
+
+    assert "can't be the default proxy" in parked.run(f"{SET} {values}")[1]
 
 
 def test_repeating_the_first_step_keeps_the_default(parked: Reader) -> None:
