@@ -70,7 +70,7 @@ class Node(contextlib.ExitStack):
         self.testbed = self.enter_context(Testbed(pods=3, remote_pods=1))
         self.testbed.serve(protocols=["tcp", "udp"])
         commands = "".join(f"address add {ip}/24 dev br0\n" for ip in STICKY_CLIENTS)
-        self.testbed.client.run(["ip", "-batch", "-"], stdin=commands)
+        self.testbed.client.ip(commands)
 
         self.api = self.enter_context(serve_api(self.testbed.node))
         put_services(self.api, self.testbed)

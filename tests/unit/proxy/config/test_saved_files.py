@@ -78,3 +78,10 @@ def test_a_file_that_stays_empty_resets_the_settings(
 ) -> None:
     file.write_text("", "utf-8")
     assert poll(20) == ["mode"]
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"], ids=["without BOM", "with BOM"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_each_unicode_encoding_is_read(file: Path, encoding: str, mark: str) -> None:
+    file.write_text(mark + SETTING, encoding)
+    assert load(f"--config={file}").changed() == {"mode": "nftables"}
