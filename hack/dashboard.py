@@ -46,6 +46,12 @@ def _increase(name: str) -> str:
     return f"sum by (node) (increase({name}{{{_LABELS}}}[$__rate_interval]))"
 
 
+def _failures(matcher: str) -> tuple[str, str]:
+    by = "service_namespace, service_name, service_port, reason"
+    rate = _rate("onenth_service_failures_total", by, f", {matcher}")
+    return f"topk(20, {rate})", "{{service_namespace}}/{{service_name}} {{service_port}} {{reason}}"
+
+
 def _quantile(share: str, name: str, by: str) -> str:
     return (
         f"histogram_quantile({share}, sum by ({by}, le)"
@@ -88,6 +94,17 @@ ROWS: dict[str, tuple[Panel, ...]] = {
                 ),
             ),
             4, "stat",
+        ),
+    ),
+    "Failing Services": (
+        Panel(
+            "Failed connections", "ops", (_failures('reason!="recovered"'),), 12,
+            description="Connection attempts that failed, for the 20 worst Service ports. Services"
+            " are only named if metricsServiceNames is on.",
+        ),
+        Panel(
+            "Connections that needed a retry", "ops", (_failures('reason="recovered"'),), 12,
+            description="Connections that succeeded after a retry, for the 20 worst Service ports.",
         ),
     ),
     "Rule syncs": (

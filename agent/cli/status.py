@@ -48,6 +48,7 @@ _DISPATCH_DESCRIPTIONS = {
 def as_text(status: Status) -> Iterator[str]:
     """Yield the text output, wrapped to 80 columns."""
     yield from wrap_paragraph(status.summary, 0, 2)
+    yield from _section("failed connections", map(str, status.failing_services))
     yield ""
     for name, value in status.facts.items():
         yield from _field(name, value)
@@ -56,6 +57,8 @@ def as_text(status: Status) -> Iterator[str]:
     yield from _field("pending", pending)
     ejected = abbreviate_list(status.other_nodes.ejected, _MAX_SHOWN)
     yield from _condition_lines(status, "", shown=ejected)
+    if status.failures_not_counted:
+        yield from _field("not counted", f"failed connections, as {status.failures_not_counted}")
     yield from _other_node_lines(status.other_nodes)
     for family in status.families:
         yield from _family_lines(family)
@@ -63,6 +66,7 @@ def as_text(status: Status) -> Iterator[str]:
         if family.ignored:
             yield from _field("  remedy", family_remedy(family.family))
 
+    yield from _section("latest INVALID packets", map(str, status.invalid_flows))
     yield from _section("latest events", map(_format_event, status.events))
     problems = (
         f"{item.kind} {item.object}: {'; '.join(item.reasons)}" for item in status.invalid_objects
@@ -178,9 +182,9 @@ def status(
 ) -> None:
     """Show the state of a running agent.
 
-    Shows versions, pending changes, failover, quarantined Services (whose rules the kernel
-    rejected), invalid objects, and the latest syncs with their reasons. The same information is
-    served at /statusz.
+    Shows the Services at which connections fail, versions, pending changes, failover, quarantined
+    Services (whose rules the kernel rejected), invalid objects, and the latest syncs with their
+    reasons. The same information is served at /statusz.
 
     The exit status is 0 if the agent responds, even if it reports problems, and 2 otherwise.
 

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from agent.diagnostics.top.statistics import EndpointRow, Row
+    from agent.report.agent_status import FailingService
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
     "rate": lambda row: (-row.per_second, -row.total, row.service),
@@ -51,6 +52,8 @@ SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
 }
 #: Width of the SERVICE column, in characters.
 _NAME_WIDTH = 32
+#: How many failing Services are listed above the table.
+_MAX_FAILING = 5
 #: Labels for the SPLIT column, which says how connections are spread over a Service's endpoints.
 #: Keyed by load balancing algorithm, then by whether the spread is as even as expected. The second
 #: key is None if evenness can't be tested, for example because there are too few connections.
@@ -104,9 +107,11 @@ def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple
         endpoints: Whether to list the endpoints under each Service port.
         limit: Truncate the table to this many lines, including the header. 0 means no limit.
     """
+    failing = list(_failing_lines(screen.failing_services))
+    yield from failing
     numbers = f"{'NEW/S':>7} {'TOTAL':>8} {'EST':>6} {'UNANS':>5}"
     yield f"{'SERVICE':<{_NAME_WIDTH}} {numbers} {'p':>6} {'SPLIT':>10}", "bold"
-    shown = 1
+    shown = len(failing) + 1
     for row in screen.rows:
         for line in _row_lines(row, endpoints=endpoints):
             if limit and shown >= limit - 1:
@@ -123,6 +128,15 @@ def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple
         yield f"connections not counted: {screen.not_counted}"[:80], "dim"
 
 
+def _failing_lines(services: Sequence[FailingService]) -> Iterator[tuple[str, str]]:
+    for service in services[:_MAX_FAILING]:
+        yield str(service), "dim" if service.is_recovered else "red"
+    if len(services) > _MAX_FAILING:
+        yield f"... and {len(services) - _MAX_FAILING:,} more (-o json shows all)", "dim"
+    if services:
+        yield "", ""
+
+
 def _row_lines(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:
     marks = [mark for mark, on in (("local", row.local), ("v6", row.family == "IPv6")) if on]
     name = f"{row.service} ({', '.join(marks)})" if marks else row.service
@@ -131,8 +145,6 @@ def _row_lines(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:
     failure = _failure_label(row.endpoints)
     style = "red" if failure or row.fair is False else ""
     yield _format_line(name=name, counts=row, p=p, split=failure or split), style
-    for address in row.refusing_addresses:
-        yield f"  {address} refuses all connections", "red"
 
     if not endpoints:
         return
@@ -230,7 +242,7 @@ def top(
     It shows "in turn" or "NOT even" for round robin, "by source" for source-hash, and "too few"
     below five connections per endpoint. With session affinity, p only counts new clients. SPLIT
     also flags endpoints that refuse connections, are unresponsive, or were ejected because their
-    node is unreachable.
+    node is unreachable. Services at which connections failed in the last minute are listed first.
 
     Requires root. With -o json, each update is printed as one line. The exit status is 2 if the
     counters cannot be read, or if onenth is not this node's Service proxy.

@@ -16,6 +16,8 @@ from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
 from agent.modes import installed_rules
 from agent.proxy.cluster.event_recorder import EventRecorder
+from agent.proxy.config.settings import metrics_name_services
+from agent.proxy.state.model import FailoverLevel
 from agent.report import agent_socket
 from agent.report.agent_status import status_address
 from agent.report.audit_report import AgentReport, FamilyAudit
@@ -77,6 +79,7 @@ class Reporting:
             node=node.settings.name,
             failover=config.failover_level,
             store=store,
+            names_services=metrics_name_services(config),
         )
         self.health_ports = HealthCheckServer(
             lambda: self.health.healthy,
@@ -99,7 +102,8 @@ class Reporting:
         for thread in threads:
             cleanups.callback(thread.stop)
             thread.start()
-        if not self._has_status_page():
+        # This is also how ``onenth top`` gets the failures that failover has counted.
+        if not self._has_status_page() or self.reporter.failover is not FailoverLevel.NONE:
             agent_socket.serve_status(
                 lambda about: msgspec.json.encode(self.reporter.status(about))
             )

@@ -55,6 +55,14 @@ class FailoverCondition(Condition):
         message="failover task keeps failing",
         level="info",  # the attempts have had their own warnings
     )
+    FAILURES_UNCOUNTED = Declaration(
+        reason="FailuresUncounted",
+        summary="Some failed connections are not counted",
+        impact=Impact.NOTE,
+        label="not counted",
+        detail="some failed connections: {error}",
+        message="some failed connections are not counted",
+    )
     LIMITED = Declaration(
         reason="FailoverLimited",
         summary="Failover is limited",
@@ -76,9 +84,11 @@ def conditions_after(event: events.SyncEvent) -> Iterator[ConditionChecked]:
             effect = "Services work, but connections are not retried and no node is ejected"
             errors = case_of(error or "", effect=effect)
             yield ConditionChecked(FailoverCondition.UNAVAILABLE, errors, family)
-        case events.FailoverSetsChecked(family, names):
+        case events.FailoverSetsChecked(family, names, uncounted):
             sets = {" ".join(names): {"sets": list(names)}} if names else {}
             yield ConditionChecked(FailoverCondition.SETS_FULL, sets, family)
+            error = f"too many addresses fail with {', '.join(uncounted)}" if uncounted else ""
+            yield ConditionChecked(FailoverCondition.FAILURES_UNCOUNTED, case_of(error), family)
         case events.NodesProbed():
             nodes = event.ejected_nodes
             count = pluralize(len(nodes), "node is", "nodes are")

@@ -1,8 +1,8 @@
 """Compute the desired set and map elements of the ``onenth-failover`` nftables table.
 
 An element is a ``(set name, fields)`` pair. Most are keyed by a Service address, which is either
-``(IP, port)`` or ``(node port,)``. Listing an address in a set turns on retries or ejection for it,
-and the maps hold its alternates.
+``(IP, port)`` or ``(node port,)``. Listing an address in a set turns on retries, ejection,
+or the counting of connections that get no endpoint. The maps hold its alternates.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover import alternates, rules, sets
+from agent.proxy.state.failures import Reason
 from agent.proxy.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.topology import ready_or_draining
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -63,6 +65,7 @@ def service_elements(
         port = destination.port
         if port.cluster_ip:
             elements.update((sets.EJECTED, (port.cluster_ip, ip)) for ip in destination.ejected)
+        elements.update(_unavailable(destination))
         retry_sets, eject_sets = _set_names(destination, level)
         if not retry_sets and not eject_sets:
             continue
@@ -76,6 +79,24 @@ def service_elements(
             if has_retries and key not in without_alternates:
                 elements.update(pool.fill(key, current.get(key, {})))
     return elements
+
+
+def _unavailable(destination: Destination) -> Iterator[Element]:
+    """Yield the addresses at which the rules count the connections that get no endpoint."""
+    port = destination.port
+    if port.protocol == "sctp" or (destination.internal and destination.external):
+        return
+
+    has_endpoints = bool(ready_or_draining(destination.serving))
+    reason = Reason.NO_LOCAL_ENDPOINTS if has_endpoints else Reason.NO_ENDPOINTS
+    name = sets.unavailable_set_name(reason, port.protocol)
+    if port.cluster_ip and not destination.internal:
+        yield name, (port.cluster_ip, port.port)
+    if not destination.external:
+        for ip in (*port.external_ips, *port.load_balancer_ips):
+            yield name, (ip, port.port)
+        if port.node_port and not port.shares_node_port:
+            yield sets.node_port_set_name(name), (port.node_port,)
 
 
 def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list[SetKey]:

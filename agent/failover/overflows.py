@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from agent.failover import sets
 from agent.proxy.sync.events import FailoverSetsChecked
 
 if TYPE_CHECKING:
@@ -44,6 +45,8 @@ class OverflowMonitor:
             if packets > self._overflows.get(name, 0):
                 full_until[name] = now + _FULL_SECONDS
         if full_until.keys() != self._full_until.keys():
-            self._report(FailoverSetsChecked(self._kernel.family, tuple(sorted(full_until))))
+            essential = tuple(sorted(full_until.keys() - sets.TALLIES.values()))
+            uncounted = tuple(reason for reason, name in sets.TALLIES.items() if name in full_until)
+            self._report(FailoverSetsChecked(self._kernel.family, essential, uncounted))
         self._overflows = overflows
         self._full_until = full_until

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.proxy.state.failures import Reason
+
 if TYPE_CHECKING:
     from agent.proxy.state.model import FailoverLevel
 
@@ -47,6 +49,11 @@ def level_set_name(level: FailoverLevel, protocol: str) -> str:
     return f"{level}-{protocol}"
 
 
+def unavailable_set_name(reason: Reason, protocol: str) -> str:
+    """Return the name of a set of destinations without an endpoint, like ``no-endpoints-tcp``."""
+    return f"{reason}-{protocol}".replace("_", "-")
+
+
 def _by_destination(name: str, *value: type) -> dict[str, StaticSet]:
     return {name: StaticSet((str, int), value), node_port_set_name(name): StaticSet((int,), value)}
 
@@ -61,6 +68,10 @@ STATIC_SETS: dict[str, StaticSet] = {
         for alternate in ALTERNATES
         for name, fields in _by_destination(alternate, str).items()
     },
+    **_by_destination("no-endpoints-tcp"),
+    **_by_destination("no-endpoints-udp"),
+    **_by_destination("no-local-endpoints-tcp"),
+    **_by_destination("no-local-endpoints-udp"),
     **_by_destination("eject-tcp"),
     **_by_destination("eject-udp"),
     EJECTED: StaticSet((str, str)),
@@ -90,8 +101,6 @@ STEERING_SECONDS = 6
 
 CONNECTING = DynamicSet("connecting", HANDSHAKE_SECONDS)
 FAST_OPEN = DynamicSet("fast-open", 130)
-ACCEPTING = DynamicSet("accepting", 1.5)
-KNOWN_GOOD = DynamicSet("known-good", 600)
 REFUSING = DynamicSet("refusing", 60)
 UNRESPONSIVE = DynamicSet("unresponsive", 5)
 LAST_REPLY = DynamicSet("last-reply", 600)
@@ -99,6 +108,11 @@ SILENT = DynamicSet("silent", 930)
 STALLED = DynamicSet("stalled", 130)
 DIRECT_REPLY = DynamicSet("direct-reply", 60)
 RESET_ANSWERED = DynamicSet("reset-answered", 3)
+INVALID_TCP = DynamicSet("invalid-tcp", 60)
+INVALID_OTHER = DynamicSet("invalid-other", 60)
+
+#: The sets that count each destination's failed connections. Each has an overflow counter.
+TALLIES = {reason: f"tally-{reason}".replace("_", "-") for reason in Reason}
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.

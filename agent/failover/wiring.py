@@ -2,7 +2,7 @@
 
 *Failover* keeps traffic away from failed endpoints. Each IP family has an nftables table, the
 *failover table*. When a TCP handshake fails, that table's rules let the client's retransmitted SYN
-go to another endpoint.
+go to another endpoint. They also count the connections that fail, which a thread reads.
 
 If the ``failover`` setting is ``eject`` or ``full``, background threads also probe other nodes to
 detect dead ones, and reset connections to dead endpoints.
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from agent.addresses import Family
 from agent.failover.conditions import FailoverCondition, conditions_after
 from agent.failover.kernel.detector import DetectorThread
+from agent.failover.kernel.failure_reader import FailureReader
 from agent.failover.kernel.local_ips import LocalIPs
 from agent.failover.kernel.resetter import Resetter, has_raw_sockets
 from agent.failover.kernel.table import fast_open_connections
@@ -116,15 +117,22 @@ class FailoverComponents:
             if self._ejects
         }
 
-        self._threads: list[NodeDirectory | Worker] = []
+        self._failure_readers = {
+            table.family: FailureReader(
+                table.family, functools.partial(self._handle_if_intact, table), submit
+            )
+            for table in self._tables
+        }
+
+        self._threads: list[NodeDirectory | Worker] = [*self._failure_readers.values()]
         if self._ejects:
-            self._threads = [self._directory, *self._resetters.values(), self._detector]
+            self._threads += [self._directory, *self._resetters.values(), self._detector]
 
         metrics.failover_retries.read_from(lambda: self._read_counter(RETRIES_COUNTER))
         metrics.failover_recovered.read_from(lambda: self._read_counter(RECOVERED_COUNTER))
 
     def start(self) -> None:
-        """Start the threads that look up and probe other nodes, and reset connections."""
+        """Start the threads that read failures, look up and probe nodes, and reset connections."""
         for thread in self._threads:
             thread.start()
 
@@ -136,6 +144,7 @@ class FailoverComponents:
             self._syncers[event.family].withdraw(event)
         if isinstance(event, FailoverChecked) and not event.error:
             self._detector.watch(event.family)
+            self._failure_readers[event.family].wake()
         if isinstance(event, NodesProbed) and self._detector.confirmed_dead:
             for resetter in self._resetters.values():
                 resetter.wake()
@@ -143,6 +152,7 @@ class FailoverComponents:
         if not isinstance(event, DestinationsChanged):
             return
         self._syncers[event.family].update(event)
+        self._failure_readers[event.family].destinations = event.destinations
         if self._ejects:
             self._update_workers(event)
 
@@ -156,9 +166,9 @@ class FailoverComponents:
             if syncer.step():
                 self._wake()
 
-        workers = self._detector, *self._resetters.values()
-        cases = {error: {"error": error} for each in workers for error in each.lasting_errors()}
-        self._report(ConditionChecked(FailoverCondition.WORKER_FAILING, cases))
+        deciders = self._detector, *self._resetters.values()
+        self._report_errors(FailoverCondition.WORKER_FAILING, deciders)
+        self._report_errors(FailoverCondition.FAILURES_UNCOUNTED, self._failure_readers.values())
 
     def close(self) -> None:
         """Stop the threads, and delete the alternates, which would go stale. The rules stay."""
@@ -179,6 +189,10 @@ class FailoverComponents:
     def fast_open_connections(self, family: Family) -> Collection[SetKey]:
         """Return the TCP Fast Open connections whose SYN carried data and has had no reply yet."""
         return fast_open_connections(family)
+
+    def _report_errors(self, condition: FailoverCondition, workers: Iterable[Worker]) -> None:
+        cases = {error: {"error": error} for each in workers for error in each.lasting_errors()}
+        self._report(ConditionChecked(condition, cases))
 
     def _update_workers(self, event: DestinationsChanged) -> None:
         """Tell the threads that probe nodes and reset connections about a sync."""
@@ -207,6 +221,9 @@ class FailoverComponents:
 
     def _can_reset(self, family: Family) -> bool:
         return self._syncers[family].can_reset
+
+    def _handle_if_intact(self, table: TableWriter) -> int | None:
+        return table.handle if self._syncers[table.family].is_intact else None
 
     def _count_probe(self, ip: str) -> None:
         family = Family.of(ip)

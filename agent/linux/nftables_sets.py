@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import functools
 import socket
+import time
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -47,6 +48,9 @@ _NFTA_LIST_ELEM = 1
 _NFTA_SET_ELEM_KEY = 1
 _NFTA_SET_ELEM_DATA = 2
 _NFTA_SET_ELEM_EXPIRATION = 5
+_NFTA_SET_ELEM_EXPR = 7
+_NFTA_EXPR_DATA = 2
+_NFTA_COUNTER_PACKETS = 2
 _NFTA_DATA_VALUE = 1
 
 #: The size of ``struct nlattr``.
@@ -68,6 +72,13 @@ class Request(NamedTuple):
     body: bytes
 
 
+class Counted(NamedTuple):
+    """The packet count of an element that has a counter, and the monotonic time of its expiry."""
+
+    packets: int
+    expires_at: float
+
+
 def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
     """Group the requests, in order, into transactions of about 64 KiB.
 
@@ -84,7 +95,8 @@ class NftSet(NamedTuple):
     A map element is represented as one flat tuple: the key's fields followed by the value.
 
     Attributes:
-        fields: The type of each field of the key: ``str`` for an IP and ``int`` for a port.
+        fields: The type of each field of the key: ``str`` for an IP and ``int`` for a port. A key
+            that is only read can also have ``bytes``, for the one byte of an IP protocol number.
         value: The type of a map's value, in the same notation. Empty for a set.
     """
 
@@ -131,15 +143,24 @@ class NftSet(NamedTuple):
         method doesn't retry in that case, so the result may be missing elements.
         """
         elements: dict[SetKey, float] = {}
-        parts = channel.dump(self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names())
-        try:
-            for part in parts:
-                elements.update(self._decode(messages(part)))
-                if len(elements) > limit:
-                    return None
-        except NetlinkError as error:
-            if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
-                raise
+        for part in self._dump_once(channel):
+            elements.update(self._decode(messages(part)))
+            if len(elements) > limit:
+                return None
+        return elements
+
+    def counters(self, channel: NetlinkSocket) -> dict[SetKey, Counted]:
+        """Read a set whose elements have counters. Like ``read_up_to``, this can miss some."""
+        elements: dict[SetKey, Counted] = {}
+        for part in self._dump_once(channel):
+            now = time.monotonic()
+            for attributes in _element_attributes(messages(part)):
+                key, ttl = self._element(attributes)
+                expression = values(attributes.get(_NFTA_SET_ELEM_EXPR, b""), 0)
+                counter = values(expression.get(_NFTA_EXPR_DATA, b""), 0)
+                packets = int.from_bytes(counter.get(_NFTA_COUNTER_PACKETS, b""), "big")
+                if key:
+                    elements[key] = Counted(packets, now + ttl)
         return elements
 
     def expirations(self, channel: NetlinkSocket, keys: Sequence[SetKey]) -> dict[SetKey, float]:
@@ -158,6 +179,15 @@ class NftSet(NamedTuple):
                 raise error_from_errno(action, min(failures))
             elements.update(self._decode(replies))
         return elements
+
+    def _dump_once(self, channel: NetlinkSocket) -> Iterator[bytes]:
+        try:
+            yield from channel.dump(
+                self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names()
+            )
+        except NetlinkError as error:
+            if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
+                raise
 
     def _requests(self, kind: int, elements: Iterable[SetKey]) -> Iterator[Request]:
         remaining = iter(elements)
@@ -200,19 +230,16 @@ class NftSet(NamedTuple):
         return attribute(_NFTA_SET_ELEM_LIST_ELEMENTS, *encoded, nested=True)
 
     def _decode(self, replies: Iterable[bytes]) -> Iterator[tuple[SetKey, float]]:
-        for reply in replies:
-            for element in nested_values(values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
-                attributes = values(element, 0)
-                packed = values(attributes.get(_NFTA_SET_ELEM_KEY, b""), 0).get(
-                    _NFTA_DATA_VALUE, b""
-                )
-                if self.value:
-                    packed = packed.ljust(_PORT_SIZE, b"\0")  # a port-only key arrives unpadded
-                    packed += values(attributes.get(_NFTA_SET_ELEM_DATA, b""), 0).get(
-                        _NFTA_DATA_VALUE, b""
-                    )
-                milliseconds = int.from_bytes(attributes.get(_NFTA_SET_ELEM_EXPIRATION, b""), "big")
-                yield self._unpack(packed), milliseconds / 1000
+        return map(self._element, _element_attributes(replies))
+
+    def _element(self, attributes: dict[int, bytes]) -> tuple[SetKey, float]:
+        """Return an element's fields, and the seconds until it expires."""
+        packed = values(attributes.get(_NFTA_SET_ELEM_KEY, b""), 0).get(_NFTA_DATA_VALUE, b"")
+        if self.value:
+            packed = packed.ljust(_PORT_SIZE, b"\0")  # a port-only key arrives unpadded
+            packed += values(attributes.get(_NFTA_SET_ELEM_DATA, b""), 0).get(_NFTA_DATA_VALUE, b"")
+        milliseconds = int.from_bytes(attributes.get(_NFTA_SET_ELEM_EXPIRATION, b""), "big")
+        return self._unpack(packed), milliseconds / 1000
 
     def _unpack(self, packed: bytes) -> SetKey:
         """Decode an element's fields, or return ``()`` if the data is too short for an IP field.
@@ -226,11 +253,19 @@ class NftSet(NamedTuple):
             packed = packed[size:]
             if field is int:
                 parts.append(int.from_bytes(part[:2], "big"))
+            elif field is bytes:
+                parts.append(int.from_bytes(part[:1], "big"))
             elif len(part) == size:
                 parts.append(canonical_addresses(socket.inet_ntop(FAMILIES[self.family], part)))
             else:
                 return ()
         return tuple(parts)
+
+
+def _element_attributes(replies: Iterable[bytes]) -> Iterator[dict[int, bytes]]:
+    for reply in replies:
+        for element in nested_values(values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
+            yield values(element, 0)
 
 
 def _pack(family: int, fields: SetKey) -> bytes:

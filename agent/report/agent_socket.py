@@ -8,7 +8,7 @@ Unlike with an abstract Unix socket, the kernel requires CAP_NET_ADMIN both to j
 send a datagram to another process's socket (netlink(7)). A process that can't change the node's
 rules can therefore neither send requests nor pose as the agent, even if it runs as user 0.
 
-An agent without a status page offers its status in the same way, on a second socket.
+An agent that has failover, or no status page, offers its status on a second such socket.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def serve_status(status: Callable[[str], bytes]) -> None:
         server = _open_socket()
         server.bind((0, _STATUS_GROUP_MASK))
     except OSError as error:
-        logs.get().warning("cannot offer the status without a metrics server", error=str(error))
+        logs.get().warning("cannot offer the status over netlink", error=str(error))
         return
     threading.Thread(target=answer, args=[server], name="status", daemon=True).start()
 
@@ -107,7 +107,7 @@ def ask_agent(timeout: float) -> bytes:
 
 
 def ask_status(timeout: float, about: str = "") -> bytes:
-    """Like ``ask_agent``, but get the status of an agent that has no metrics server.
+    """Like ``ask_agent``, but get the status of an agent that has called ``serve_status``.
 
     ``about`` is passed to the agent's ``status`` function.
     """

@@ -12,6 +12,7 @@ import msgspec
 
 from agent.addresses import Family, split_endpoint
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
+from agent.proxy.state.failures import Reason
 from agent.proxy.state.model import DetectLocal, NodeConfig
 
 if TYPE_CHECKING:
@@ -202,6 +203,48 @@ class OtherNodes(msgspec.Struct, frozen=True, rename="camel"):
     unprotected: tuple[UnprotectedNodes, ...] = ()  # no address to probe; not counted above
 
 
+class FailingService(msgspec.Struct, frozen=True):
+    """A Service port at which connections have failed for one reason, with no quiet minute between.
+
+    Attributes:
+        service: ``namespace/name``, with ``*`` for either if too many fail to list them all.
+        target: The same with the port's name, if it has one: ``namespace/name:port``.
+        port: The number and protocol, such as ``53/UDP``.
+        since: When the first failure was counted, as an RFC 3339 timestamp.
+        age: The seconds since then.
+        idle: The seconds since the latest failure.
+    """
+
+    service: str
+    target: str
+    port: str
+    reason: str
+    connections: int
+    since: str
+    age: int
+    idle: int
+
+    @property
+    def is_recovered(self) -> bool:
+        """Whether the connections succeeded after a retry."""
+        return self.reason == Reason.RECOVERED
+
+    def __str__(self) -> str:
+        return f"{self.service} {self.port}: {self.reason}, {self.connections:,} since {self.since}"
+
+
+class InvalidFlow(msgspec.Struct, frozen=True):
+    """A flow that has sent packets which conntrack considers invalid, the ``last`` at this time."""
+
+    source: str
+    destination: str
+    packets: int
+    last: str
+
+    def __str__(self) -> str:
+        return f"{self.source} to {self.destination}: {self.packets:,}, last at {self.last}"
+
+
 class Status(msgspec.Struct, frozen=True, rename="camel"):
     """A snapshot of the agent's full status, taken at ``at``. Timestamps are in RFC 3339 format."""
 
@@ -218,6 +261,9 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     event_counts: dict[str, int]  # how often each log message has been recorded since startup
     other_nodes: OtherNodes = OtherNodes()
     conditions: tuple[ActiveCondition, ...] = ()  # most urgent first
+    failing_services: tuple[FailingService, ...] = ()  # in the last minute, the worst first
+    failures_not_counted: str = ""  # why that list may be empty although Services fail
+    invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
 
 
 def family_remedy(failing: str) -> str:

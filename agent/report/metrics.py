@@ -348,6 +348,11 @@ class Metrics(MetricSet):
             "Total number of TCP connections that succeeded after a retry.",
             ("ip_family",),
         )
+        self.service_failures = self._scraped_counter(
+            "onenth_service_failures_total",
+            "Total number of connection attempts to a Service that failed, or needed a retry.",
+            ("service_namespace", "service_name", "service_port", "reason"),
+        )
         self.failover_ejections = self._counter(
             "onenth_failover_ejections_total",
             "Total number of times that this agent ejected another node.",

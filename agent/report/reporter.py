@@ -22,11 +22,12 @@ from agent.report.agent_status import FamilyStatus, Status, rfc3339
 from agent.report.condition_tracker import ConditionTracker
 from agent.report.conditions import ProxyCondition
 from agent.report.failover_reporter import FailoverReporter
+from agent.report.failure_reporter import FailureReporter
 from agent.report.journal import Journal
 from agent.report.node_reporter import NodeReporter
 from agent.report.object_reporter import ObjectReporter
 from agent.report.outputs import Outputs
-from agent.report.service_events import ServiceEvents
+from agent.report.service_events import CONNECTIONS_FAILING, ServiceEvents
 from agent.report.summary import summarize
 from agent.report.sync_reporter import SyncReporter
 
@@ -54,6 +55,7 @@ class Reporter:
         mode: The proxy mode, ``iptables`` or ``nftables``.
         node: This node's name.
         store: Where to look up the Services that events refer to. It is only read.
+        names_services: Whether metrics may name the Services that fail.
     """
 
     metrics: Metrics
@@ -64,6 +66,7 @@ class Reporter:
     node: str
     failover: FailoverLevel = FailoverLevel.NONE
     store: Store = field(default_factory=lambda: Store(""))
+    names_services: bool = False
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
@@ -83,6 +86,9 @@ class Reporter:
         self._objects = ObjectReporter(outputs)
         self._node = NodeReporter(self.node, self.health, outputs)
         self._syncs = SyncReporter(self.node, self.store, self.health, outputs)
+        self._failures = FailureReporter(
+            self.node, self.health, outputs, names_services=self.names_services
+        )
         self._failover = FailoverReporter(
             self.failover,
             self._statuses,
@@ -93,6 +99,7 @@ class Reporter:
         )
 
         self.metrics.conditions.read_from(self._measure_conditions)
+        self.metrics.service_failures.read_from(self._measure_failures)
         for family in self._statuses:
             # Left at 0, this timestamp would suggest that the last sync was in 1970.
             self.metrics.last_sync.labels(family.value).set(self._started)
@@ -105,7 +112,13 @@ class Reporter:
             if isinstance(event, events.ConditionChecked):
                 self._conditions.set(*event)
                 return
-            for reporter in (self._objects, self._node, self._syncs, self._failover):
+            for reporter in (
+                self._objects,
+                self._node,
+                self._syncs,
+                self._failover,
+                self._failures,
+            ):
                 reporter.observe(event)
 
     def step(self, cleaners: Iterable[Worker]) -> None:
@@ -118,6 +131,8 @@ class Reporter:
 
     def is_current(self, event: NodeEvent) -> bool:
         """Return whether a Service still needs an Event. Call this only from the main loop."""
+        if event.reason == CONNECTIONS_FAILING and not self._failures.is_failing(event.service):
+            return False
         return self._service_events.is_current(event)
 
     def port_failed(self, port: Listener, reason: str) -> None:
@@ -176,6 +191,9 @@ class Reporter:
                 event_counts=dict(sorted(self._journal.counts.items())),
                 other_nodes=self._failover.other_nodes,
                 conditions=conditions,
+                failing_services=self._failures.failing_services(),
+                failures_not_counted=self._failures.not_counted(),
+                invalid_flows=self._failures.invalid_flows(),
             )
 
     def _check_health(self) -> None:
@@ -193,6 +211,10 @@ class Reporter:
         self._check_health()  # the main loop may be too stuck to call ``step``
         ignored = {family for family, health in self.health.families.items() if health.is_ignored}
         return tuple(self._conditions.active(ignored))
+
+    def _measure_failures(self) -> dict[tuple[str, ...], float]:
+        with self._lock:
+            return self._failures.measure()
 
     def _measure_conditions(self) -> dict[tuple[str, ...], float]:
         with self._lock:

@@ -21,7 +21,14 @@ from kubectl_onenth.reports.cluster_report import (
     group_notes,
     note_lines,
 )
-from kubectl_onenth.reports.lines import Line, format_node_count, table
+from kubectl_onenth.reports.failing_services import (
+    FailingRow,
+    check_failing,
+    failing_lines,
+    failing_verdict,
+    merge_failing,
+)
+from kubectl_onenth.reports.lines import Line, format_age, format_node_count, table
 from kubectl_onenth.reports.responses import NoResponse, check_counts
 
 if TYPE_CHECKING:
@@ -32,9 +39,6 @@ if TYPE_CHECKING:
 HEALTHY = "Healthy"
 _COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")
 _WIDE_COLUMNS = ("SERVICES", "ENDPOINTS", "FAILOVER", "POD")
-#: Units for displaying an age, as (suffix, seconds). Much like kubectl, we switch to a larger unit
-#: only when the value would be at least 2, so 119s is followed by 2m.
-_AGE_UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
 
 
 class NodeStatus(Status, frozen=True):
@@ -42,6 +46,7 @@ class NodeStatus(Status, frozen=True):
 
     def __post_init__(self) -> None:
         check_counts(self.pending.values())
+        check_failing(self.failing_services)
         for family in self.families:
             check_counts((family.services, family.endpoints))
 
@@ -82,13 +87,15 @@ class StatusReport(ClusterReport, frozen=True):
     nodes: list[NodeRow]
     problems: list[NodeNote]
     notes: list[NodeNote]
+    failing_services: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
-        """Yield the table, followed by the Problems and Notes sections."""
+        """Yield the nodes, the failing Services, and the Problems and Notes sections."""
         header = (*_COLUMNS, *_WIDE_COLUMNS) if wide else _COLUMNS
         rows = [(_cells(row)[: len(header)], _row_style(row)) for row in self.nodes]
         yield Line()
         yield from table(header, rows)
+        yield from failing_lines(self.failing_services, wide=wide)
         yield from note_lines("Problems", self.problems, wide=wide)
         yield from note_lines("Notes", self.notes, wide=wide)
 
@@ -109,11 +116,17 @@ def status_report(
     else:
         verdict = "no node responded"
 
+    failing = merge_failing(
+        {name: status.failing_services for name, status in by_name if isinstance(status, Status)}
+    )
+    verdict = "; ".join(filter(None, (verdict, failing_verdict(failing))))
+
     return StatusReport(
         *assess(verdict, by_name, has_faults=bool(with_problems), needs_all_nodes=False),
         nodes=rows,
         problems=group_notes({row.node: row.problems for row in rows}),
         notes=group_notes({row.node: row.notes for row in rows}),
+        failing_services=failing,
     )
 
 
@@ -160,6 +173,8 @@ def _notes(status: Status) -> Iterator[str]:
         yield f"no reply to probes from {abbreviate_list(names)}: {UNANSWERED_ADVICE}"
     for group in status.other_nodes.unprotected:
         yield f"failover leaves {abbreviate_list(group.names)} unprotected: {group.advice}"
+    if status.failures_not_counted:
+        yield f"failed connections are not counted, as {status.failures_not_counted}"
 
 
 def _problems(status: Status) -> Iterator[str]:
@@ -182,13 +197,8 @@ def _seconds_between(earlier: str, later: str) -> int | None:
     return max(0, int(difference.total_seconds()))
 
 
-def _format_age(seconds: int) -> str:
-    unit, size = next(((unit, size) for unit, size in _AGE_UNITS if seconds >= 2 * size), ("s", 1))
-    return f"{seconds // size}{unit}"
-
-
 def _cells(row: NodeRow) -> list[str]:
-    age = None if row.sync_age is None else _format_age(row.sync_age)
+    age = None if row.sync_age is None else format_age(row.sync_age)
     state = (row.health, age, row.pending, row.quarantined, row.ejected)
     wide = (row.services, row.endpoints, truncate(row.failover), row.pod)
     values = (row.node, row.mode, row.version, *state, *wide)

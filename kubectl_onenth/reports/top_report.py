@@ -9,6 +9,7 @@ import msgspec
 from agent.addresses import split_endpoint
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.nft.chain import MAX_COMMENT
+from agent.report.agent_status import FailingService
 from agent.text import pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
@@ -16,6 +17,13 @@ from kubectl_onenth.reports.cluster_report import (
     assess,
     group_notes,
     note_lines,
+)
+from kubectl_onenth.reports.failing_services import (
+    FailingRow,
+    check_failing,
+    failing_lines,
+    failing_verdict,
+    merge_failing,
 )
 from kubectl_onenth.reports.lines import (
     Line,
@@ -51,8 +59,10 @@ class NodeConnections(msgspec.Struct, frozen=True):
 
     rows: tuple[Row, ...]
     connections: str = ""
+    failing_services: tuple[FailingService, ...] = ()
 
     def __post_init__(self) -> None:
+        check_failing(self.failing_services)
         parts = [part for row in self.rows for part in row.endpoints]
         check_endpoints(part.endpoint for part in parts)
         for part in parts:
@@ -118,9 +128,11 @@ class TopReport(ClusterReport, frozen=True):
 
     ports: list[PortTotals]
     warnings: list[NodeNote]
+    failing_services: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
-        """Yield the table, followed by sections on failing endpoints and warnings."""
+        """Yield the failing Services, the table, and sections on endpoints and warnings."""
+        yield from failing_lines(self.failing_services, wide=wide)
         header = (*_COLUMNS, "POD", "NODE") if wide else _COLUMNS
         rows = [
             (cells[: len(header)], style)
@@ -149,11 +161,19 @@ def top_report(
             ``name`` refers to a single Service.
     """
     results = successful_responses(responses)
-    rows = [(node, row) for node in results for row in results[node].rows if _matches(row, name)]
+    rows = [
+        (node, row) for node in results for row in results[node].rows if _matches(row.service, name)
+    ]
+    failing = merge_failing(
+        {
+            node: [each for each in result.failing_services if _matches(each.target, name)]
+            for node, result in results.items()
+        }
+    )
     ports = _sum_ports(rows, service)
     warnings = {node: _warnings(result) for node, result in results.items()}
 
-    verdict = _verdict(ports, list(results), len(responses))
+    verdict = failing_verdict(failing) or _verdict(ports, list(results), len(responses))
     if service and service.is_dns_only:
         verdict = "connections are not counted, because the Service has no cluster IP"
     scope = name if "/" in name else f"namespace {name}" if name else "all namespaces"
@@ -166,13 +186,14 @@ def top_report(
         ),
         ports=ports,
         warnings=group_notes(warnings),
+        failing_services=failing,
     )
 
 
-def _matches(row: Row, name: str) -> bool:
-    # In nftables mode, ``row.service`` comes from a comment in the ruleset, which may be truncated.
-    is_same_port = row.service in {name, name[:MAX_COMMENT]}
-    return not name or is_same_port or row.service.startswith((f"{name}/", f"{name}:"))
+def _matches(port: str, name: str) -> bool:
+    # In nftables mode, a row's name comes from a comment in the ruleset, which may be truncated.
+    is_same_port = port in {name, name[:MAX_COMMENT]}
+    return not name or is_same_port or port.startswith((f"{name}/", f"{name}:"))
 
 
 def _sum_ports(rows: Iterable[tuple[str, Row]], service: ServiceFacts | None) -> list[PortTotals]:

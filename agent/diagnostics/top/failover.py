@@ -1,31 +1,45 @@
-"""Read ejected endpoints and refused connections from the ``onenth-failover`` nftables table.
+"""Read what failover knows: endpoints' states from its table, and failures from the agent.
 
 A missing table or set counts as empty. A failed netlink request raises KernelError.
 """
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from agent.failover import sets
 from agent.failover.kernel.table import read_keys
+from agent.report.http.local_http import LocalHttpError
+from agent.report.status_client import decode, fetch_status
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection
 
     from agent.addresses import Family
     from agent.failover.sets import SetKey
+    from agent.report.agent_status import FailingService
 
-#: A destination is only reported as refusing if it has accepted no connection for this long.
-_MIN_SECONDS_SINCE_ACCEPT = 5.0
+_AGENT_TIMEOUT_SECONDS = 3
 
 
-def read_refusals(family: Family, seconds: float) -> Refusals:
-    """Return the refusals of the last ``seconds``. The table only remembers them for 60 seconds."""
-    refusing = read_keys(family, sets.REFUSING.name, (str, int, str))
-    known_good = read_keys(family, sets.KNOWN_GOOD.name, (str, int)) if refusing else {}
-    return find_refusals(refusing, known_good, seconds)
+def failing_services() -> tuple[FailingService, ...]:
+    """Return the running agent's record of failing Services, or nothing if it doesn't respond."""
+    try:
+        # Without an address, this asks over netlink, which works whatever flags the agent has.
+        return decode(*fetch_status("", _AGENT_TIMEOUT_SECONDS)).failing_services
+    except LocalHttpError:
+        return ()
+
+
+def refusing_endpoints(family: Family, seconds: float) -> list[tuple[str, int, str]]:
+    """Return ``(destination IP, port, endpoint IP)`` for each endpoint that is refusing.
+
+    Its last reply to a SYN was an RST or an ICMP "unreachable" error, at most ``seconds`` ago. The
+    table only remembers those for 60 seconds.
+    """
+    keys = read_keys(family, sets.REFUSING.name, (str, int, str))
+    recent = (key for key, ttl in keys.items() if key and sets.REFUSING.seconds - ttl <= seconds)
+    return [(str(ip), int(port), str(endpoint)) for ip, port, endpoint in recent]
 
 
 def ejected_endpoints(family: Family) -> dict[str, list[str]]:
@@ -46,45 +60,3 @@ def retryable_connections(family: Family) -> Collection[SetKey]:
     Each key is ``(client IP, client port, destination IP, destination port)``.
     """
     return read_keys(family, sets.CONNECTING.name, (str, int, str, int))
-
-
-class Refusals(NamedTuple):
-    """The endpoints and destinations that are currently refusing connections.
-
-    Attributes:
-        endpoints: ``(destination IP, destination port, endpoint IP)`` for each endpoint whose last
-            reply to a SYN was an RST or an ICMP "unreachable" error.
-        destinations: ``(IP, port)`` for each destination that appears to refuse all connections.
-            One of its endpoints has refused, and the last accepted connection (if any) was both
-            before that refusal and over five seconds ago. The destination may still have healthy
-            endpoints that no client has tried.
-    """
-
-    endpoints: frozenset[tuple[str, int, str]] = frozenset()
-    destinations: frozenset[tuple[str, int]] = frozenset()
-
-
-def find_refusals(
-    refusing: Mapping[SetKey, float], known_good: Mapping[SetKey, float], seconds: float
-) -> Refusals:
-    """Return the refusals that happened in the last ``seconds``.
-
-    The two mappings hold the ``refusing`` set (endpoints that refused a connection) and the
-    ``known-good`` set (destinations that accepted one). Each maps a set key to the seconds until it
-    expires.
-    """
-    endpoints = set()
-    destinations = set()
-    for key, ttl in refusing.items():
-        age = sets.REFUSING.seconds - ttl
-        if key and age <= seconds:
-            address, port = destination = str(key[0]), int(key[1])
-            endpoints.add((address, port, str(key[2])))
-
-            # Accepted connections refresh a known-good element at most once every 1.5 s
-            # (``ACCEPTING.seconds``). Subtract that interval from the element's age, since another
-            # connection may have been accepted after the last refresh.
-            known_good_age = sets.KNOWN_GOOD.seconds - known_good.get(destination, -math.inf)
-            if known_good_age - sets.ACCEPTING.seconds > max(age, _MIN_SECONDS_SINCE_ACCEPT):
-                destinations.add(destination)
-    return Refusals(frozenset(endpoints), frozenset(destinations))

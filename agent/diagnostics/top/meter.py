@@ -3,7 +3,8 @@
 New connections are counted from the rules' packet counters. Established connections and
 *unanswered* ones (those that have had no reply) are counted from conntrack.
 
-The failover table tells us which endpoints have refused connections, and which are ejected.
+The failover table tells us which endpoints have refused connections, and which are ejected. The
+agent tells us which Services fail their clients.
 """
 
 from __future__ import annotations
@@ -15,10 +16,16 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.top.failover import ejected_endpoints, read_refusals, retryable_connections
+from agent.diagnostics.top.failover import (
+    ejected_endpoints,
+    failing_services,
+    refusing_endpoints,
+    retryable_connections,
+)
 from agent.diagnostics.top.statistics import ConnectionStats, Row, Unanswered
 from agent.errors import KernelError
 from agent.linux import conntrack, sysctl
+from agent.report.agent_status import FailingService
 from agent.text import group_by
 
 if TYPE_CHECKING:
@@ -47,12 +54,14 @@ class Reading(msgspec.Struct, frozen=True):
         rows: The statistics for each Service port.
         not_counted: Why connections weren't counted from conntrack, or empty if they were.
         hidden: The number of Service ports that were left out, counted in each IP family.
+        failing_services: The Service ports at which connections failed in the last minute.
     """
 
     seconds: float
     rows: list[Row]
     not_counted: str = msgspec.field(default="", name="connections")
     hidden: int = 0
+    failing_services: tuple[FailingService, ...] = ()
 
 
 class ConnectionMeter:
@@ -100,11 +109,15 @@ class ConnectionMeter:
         seconds, hidden = self._update()
         for family, stats in self._stats.items():
             stats.set_ejected(ejected_endpoints(family))
-            stats.set_refusals(*read_refusals(family, _RECENT_SECONDS))
+            stats.set_refusals(refusing_endpoints(family, _RECENT_SECONDS))
 
         not_counted = self._count() if self._with_conntrack else "not requested"
         rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
-        return Reading(seconds, rows, not_counted, hidden)
+        return Reading(seconds, rows, not_counted, hidden, self._failing_services())
+
+    def _failing_services(self) -> tuple[FailingService, ...]:
+        is_wanted = self._is_wanted or bool
+        return tuple(each for each in failing_services() if is_wanted(each.target))
 
     def _update(self) -> tuple[float, int]:
         """Read the counters, and return a reading's ``seconds`` and ``hidden``."""

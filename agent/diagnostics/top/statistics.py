@@ -87,8 +87,6 @@ class Row(msgspec.Struct, frozen=True):
             it. None if ``p`` is None.
         established: The number of currently established connections, or None if unknown.
         unanswered: The number of connections awaiting their first reply, or None if unknown.
-        refusing_addresses: Service addresses, such as ``10.96.0.1:80``, at which every endpoint is
-            refusing connections.
     """
 
     family: str
@@ -104,7 +102,6 @@ class Row(msgspec.Struct, frozen=True):
     endpoints: tuple[EndpointRow, ...]
     unanswered: int | None = None
     algorithm: Algorithm = Algorithm.RANDOM
-    refusing_addresses: tuple[str, ...] = ()
 
 
 class ConnectionStats:
@@ -130,7 +127,6 @@ class ConnectionStats:
         self._recent_unanswered: _Connections = Counter()
         self._ejected: dict[str, Sequence[str]] = {}
         self._refusing: set[tuple[str, str]] = set()  # (Service port, endpoint IP)
-        self._refusing_addresses: dict[str, list[str]] = {}
 
     def update(self, counters: TableCounters) -> None:
         """Record a reading. The first one only sets the baseline, so its rates are all zero."""
@@ -177,23 +173,11 @@ class ConnectionStats:
             if ip in by_cluster_ip
         }
 
-    def set_refusals(
-        self, endpoints: Iterable[tuple[str, int, str]], destinations: Iterable[tuple[str, int]]
-    ) -> None:
-        """Replace the record of recently refused TCP connections.
-
-        Args:
-            endpoints: ``(Service IP, port, endpoint IP)`` for each endpoint that is refusing.
-            destinations: ``(Service IP, port)`` for each address that has recently refused a
-                connection and accepted none.
-        """
+    def set_refusals(self, endpoints: Iterable[tuple[str, int, str]]) -> None:
+        """Replace the ``(Service IP, port, endpoint IP)`` of each endpoint that is refusing."""
         self._refusing = {
             (self._service_at(("tcp", ip, port)), endpoint) for ip, port, endpoint in endpoints
         }
-        self._refusing_addresses = {}
-        for ip, port in sorted(destinations):
-            service = self._service_at(("tcp", ip, port))
-            self._refusing_addresses.setdefault(service, []).append(f"{bracketed(ip)}:{port}")
 
     def _service_at(self, destination: SocketAddress) -> str:
         """Return the Service port that owns an address or node port, or an empty string."""
@@ -253,8 +237,6 @@ class ConnectionStats:
         p: float | None,
         fair: bool | None,
     ) -> Row:
-        all_refuse = all(endpoint.refusing or endpoint.ejected for endpoint in endpoints)
-        refusing_addresses = self._refusing_addresses.get(chain.service, ()) if all_refuse else ()
         unanswered = None
         if self._unanswered is not None:
             unanswered = sum(endpoint.unanswered or 0 for endpoint in endpoints)
@@ -276,7 +258,6 @@ class ConnectionStats:
             endpoints=endpoints,
             unanswered=unanswered,
             algorithm=chain.algorithm,
-            refusing_addresses=tuple(refusing_addresses),
         )
 
     def _endpoint_rows(self, chain: ChainCounters, seconds: float) -> Iterator[EndpointRow]:

@@ -24,6 +24,7 @@ _TOPICS = {
     "Health checks, metrics and logs": (
         "healthzBindAddress",
         "metricsBindAddress",
+        "metricsServiceNames",
         "bindAddressHardFail",
         "logging",
     ),

@@ -12,6 +12,7 @@ set".
 from __future__ import annotations
 
 import dataclasses
+import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -286,6 +287,12 @@ class Config:
         "127.0.0.1:10249",
         host_port(10249, "metrics_port"),
     )
+    metrics_service_names: bool = setting(
+        "--metrics-service-names",
+        "Name failing Services in /metrics even if metricsBindAddress is not on loopback. Every "
+        "pod and host that can reach that address can then read those names.",
+        "false",
+    )
     bind_address_hard_fail: bool = setting(
         "--bind-address-hard-fail",
         "Exit if the health or metrics address cannot be bound, instead of retrying.",
@@ -445,6 +452,13 @@ def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -
         host_ports=frozenset({SSH_PORT, *_KUBELET_PORTS, *own_ports}),
         api_server=frozenset(api_server),
     )
+
+
+def metrics_name_services(config: Config) -> bool:
+    """Return whether metrics may name Services, which pods could read unless it's on loopback."""
+    address = config.metrics_bind_address
+    is_private = not address or ipaddress.ip_address(split_endpoint(address)[0]).is_loopback
+    return is_private or config.metrics_service_names
 
 
 def algorithm_policy(config: Config) -> AlgorithmPolicy:

@@ -96,7 +96,7 @@ class Controller:
         match event:
             case events.NodesProbed():
                 self._eject(event)
-            case events.ConnectionsReset():
+            case events.ConnectionsReset() | events.FailuresCounted():
                 self.report(event)
             case _ if event.kind is Kind.SERVICE_CIDR:
                 self._handle_service_cidr(event)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from agent.proxy.cluster.objects import Key, Kind
     from agent.proxy.state.destinations import DestinationChange, Destinations
     from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
+    from agent.proxy.state.failures import Failure, InvalidPackets, Reason
     from agent.proxy.state.model import NodeConfig
     from agent.proxy.state.node import NodeInfo
     from agent.proxy.state.services import Problem
@@ -245,11 +246,21 @@ class FailoverChecked(NamedTuple):
 class FailoverSetsChecked(NamedTuple):
     """The nftables sets in the failover table were checked for overflow.
 
-    ``full_sets`` names those that ran out of space in the last minute.
+    ``full_sets`` names those that ran out of space in the last minute. The sets that only count
+    failures aren't among them: ``uncounted`` has the reasons whose set is full.
     """
 
     family: Family
     full_sets: tuple[str, ...]
+    uncounted: tuple[Reason, ...] = ()
+
+
+class FailuresCounted(NamedTuple):
+    """The failover table's counts were read. ``counts`` has the failures since the last reading."""
+
+    family: Family
+    counts: Mapping[Failure, int]
+    invalid_flows: Sequence[InvalidPackets] = ()
 
 
 class ConnectionsReset(NamedTuple):
@@ -296,9 +307,10 @@ SyncEvent = (
     | FailoverChecked
     | FailoverSetsChecked
     | ConnectionsReset
+    | FailuresCounted
 )
 #: The results that worker threads queue for the main loop.
-WorkerEvent = NodesProbed | ConnectionsReset
+WorkerEvent = NodesProbed | ConnectionsReset | FailuresCounted
 #: Passes an event to its observers. It must not block.
 ReportEvent = Callable[[SyncEvent], None]
 

@@ -97,15 +97,30 @@ spec:
             summary: The agent at {{ $labels.instance }} cannot check its rules ({{ $labels.ip_family }}).
             description: If another program changes the rules, the repair may be late. Run `onenth status` on the node to see why.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthchecksfailing
+        - alert: OnenthServiceFailing
+          # The window is short, so that a burst of failures ends before the alert fires.
+          expr: >-
+            sum by (service_namespace, service_name, service_port, reason)
+            (rate(onenth_service_failures_total{job="onenth",reason!="recovered"}[3m])) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "Connections to {{ if $labels.service_name }}{{ $labels.service_namespace }}/{{ $labels.service_name }} {{ $labels.service_port }}{{ else }}a Service{{ end }} keep failing ({{ $labels.reason }})."
+            description: Run `kubectl onenth status` to see which Service fails on which nodes and since when, and `kubectl onenth explain` to find the cause.
+            runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthservicefailing
         - alert: OnenthConnectionsRetried
           # The threshold is one connection per minute. Only connections that succeed on a retry are
-          # counted, so clients that a NetworkPolicy denies can't trigger the alert.
-          expr: increase(onenth_failover_recovered_connections_total{job="onenth"}[5m]) >= 5
+          # counted, so clients that a NetworkPolicy denies can't trigger the alert. Without a
+          # Service's name, the threshold applies to each node, or any large cluster would reach it.
+          expr: >-
+            sum by (service_namespace, service_name, service_port, reason)
+            (increase(onenth_service_failures_total{job="onenth",reason="recovered",service_name!=""}[5m])) >= 5
+            or increase(onenth_service_failures_total{job="onenth",reason="recovered",service_name=""}[5m]) >= 5
           for: 30m
           labels: {severity: warning}
           annotations:
-            summary: TCP connections on {{ $labels.instance }} keep needing retries ({{ $labels.ip_family }}).
-            description: The connections succeed, but only after a retry. Either packets are being lost, or a ready pod is refusing connections or not replying. Run `onenth top` to find the pod.
+            summary: TCP connections {{ if $labels.service_name }}to {{ $labels.service_namespace }}/{{ $labels.service_name }} {{ $labels.service_port }}{{ else }}on {{ $labels.instance }}{{ end }} keep needing retries.
+            description: The connections succeed, but only after a retry. Either packets are being lost, or a ready pod is refusing connections or not replying. Run `kubectl onenth top` to find the pod.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthconnectionsretried
         - alert: OnenthNodesEjected
           # Use max_over_time so that a flapping node's brief recoveries don't reset the alert.

@@ -18,6 +18,9 @@ RULES = DEPLOY / "chart/files/prometheusrule.yaml"
 SYNC = "kubeproxy_sync_proxy_rules"
 NODE = 'job="onenth", instance="a"'
 V4 = f'{NODE}, ip_family="IPv4"'
+FAILURES = "onenth_service_failures_total"
+WEB = 'service_namespace="shop", service_name="web", service_port="80/TCP"'
+RECOVERED = 'reason="recovered"'
 
 
 class Case(NamedTuple):
@@ -118,8 +121,30 @@ CASES = (
     # rollout, and then drops to one connection every two minutes.
     Case(
         "OnenthConnectionsRetried",
-        {f"onenth_failover_recovered_connections_total{{{V4}}}": "0+60x40"},
-        ("0+60x10 600+0.5x30",), 29, 32, f"{V4}, {WARNING}",
+        {f"{FAILURES}{{{NODE}, {WEB}, {RECOVERED}}}": "0+60x40"},
+        ("0+60x10 600+0.5x30",), 29, 32, f"{WEB}, {RECOVERED}, {WARNING}",
+    ),
+    # Without names, the alert is about a node. Quiet: the threshold is only reached in total.
+    Case(
+        "OnenthConnectionsRetried",
+        {
+            f"{FAILURES}{{{NODE}, {RECOVERED}}}": "0+60x50",
+            f'{FAILURES}{{job="onenth", instance="b", {RECOVERED}}}': "0+0.8x50",
+        },
+        ("0+0.8x50", "0+0.8x50"), 29, 32, f"{NODE}, {RECOVERED}, {WARNING}",
+    ),
+    # A connection fails every minute, with or without names. Quiet: a burst that straddles a
+    # scrape, and any number of successful retries.
+    *(
+        Case(
+            "OnenthServiceFailing",
+            {
+                f'{FAILURES}{{{NODE}, {labels}reason="refused"}}': "0+1x20",
+                f"{FAILURES}{{{NODE}, {labels}{RECOVERED}}}": "0+60x20",
+            },
+            ("0 500 1000x20", "0+60x20"), 5, 6, f'{labels}reason="refused", {WARNING}',
+        )
+        for labels in (f"{WEB}, ", "")
     ),
     # The agent stops sending traffic to ("ejects") an unreachable node, which recovers briefly
     # every five minutes. Quiet: the ejections end after two minutes, when Kubernetes removes the

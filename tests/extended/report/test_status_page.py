@@ -13,8 +13,11 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from playwright.sync_api import Page, expect
 
+from agent.addresses import Family
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
+from agent.proxy.state.failures import Failure, Reason
+from agent.proxy.sync.events import FailuresCounted
 from agent.report.http.http_server import HttpServer
 from agent.report.http.responses import constant
 from agent.report.status_page import status_routes
@@ -127,6 +130,8 @@ def _page() -> Iterator[Page]:
     )
     with contextlib.ExitStack() as stack:
         harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
+        refused = Failure(cluster.key("db"), "5432/TCP", Reason.REFUSED)
+        harness.reporter.observe(FailuresCounted(Family.V4, {refused: 3}))
         connections = constant(json.dumps({"rows": rows}))
         routes = status_routes(harness.reporter.status) | {"/statusz/connections": connections}
         server = HttpServer("status", "127.0.0.1:0", routes)
@@ -178,6 +183,11 @@ def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
 
 def test_the_page_names_local_services_if_pods_are_not_recognized(page: Page) -> None:
     expect(page.locator("#problems")).to_contain_text("shop/local: pods are not recognized")
+
+
+def test_the_page_names_a_failing_service(page: Page) -> None:
+    text = "shop/db 5432/TCP: refused, 3 connections since 20"
+    expect(page.locator("#problems")).to_contain_text(text)
 
 
 def test_the_page_shows_every_condition() -> None:

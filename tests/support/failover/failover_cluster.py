@@ -82,6 +82,7 @@ class Service:
     number: int
     family: int
     port: int = PORT
+    namespace: str = "default"
 
     @property
     def name(self) -> str:
@@ -251,6 +252,7 @@ class FailoverCluster(contextlib.ExitStack):
         failover: str = "",
         algorithm: str = "",
         port: int = PORT,
+        namespace: str = "default",
         **spec: Any,
     ) -> Service:
         """Create a Service in the IP family of its endpoints, and wait for its rules.
@@ -258,11 +260,13 @@ class FailoverCluster(contextlib.ExitStack):
         ``failover`` and ``algorithm`` set the ``onenth.dev/`` annotations with those names, and
         ``spec`` sets additional fields of the Service's spec.
         """
-        service = Service(next(self._service_numbers), V6 if ":" in endpoints[0].ip else V4, port)
+        family = V6 if ":" in endpoints[0].ip else V4
+        service = Service(next(self._service_numbers), family, port, namespace)
         node_port = service.address("node-port")[1]
         obj = objects.service(
             service.name,
             service.address()[0],
+            namespace=namespace,
             type="LoadBalancer",
             ports=[
                 objects.port(port, name=protocol.lower(), protocol=protocol, node_port=node_port)
@@ -298,6 +302,7 @@ class FailoverCluster(contextlib.ExitStack):
             objects.endpoint_slice(
                 service.name,
                 *map(_slice_entry, endpoints),
+                namespace=service.namespace,
                 ports=[{"name": p.lower(), "port": TARGET, "protocol": p} for p in _PROTOCOLS],
                 family=objects.FAMILIES[service.family],
             )
@@ -403,7 +408,7 @@ class FailoverCluster(contextlib.ExitStack):
 
     def logged(self, event: str, service: Service) -> list[str]:
         """Return the endpoints of ``service`` for which the agent logged the message ``event``."""
-        lines = self.agent.logged(event, service=f"default/{service.name}")
+        lines = self.agent.logged(event, service=f"{service.namespace}/{service.name}")
         return [line["endpoint"] for line in lines]
 
     def nft(self, commands: str) -> str:

@@ -21,12 +21,14 @@ FACTS = {"node": "node-a", "agent": "onenth 0.1.0, Python 3.11", "iptables": "nf
 class ReportingHarness(ControllerHarness):
     """A controller with fake kernels and a manual clock, wired to the agent's real ``Reporter``.
 
+    ``reporter`` holds additional arguments for that.
+
     Attributes:
         notices: The Kubernetes Events that the reporter has asked to create.
         has_rules: What the health checks find if they look for Service rules in the kernel.
     """
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, reporter: dict[str, Any] | None = None, **settings: Any) -> None:
         super().__init__(**settings)
         self.notices: list[NodeEvent] = []
         self.has_rules = False
@@ -44,8 +46,8 @@ class ReportingHarness(ControllerHarness):
             create_event=self.record,
             facts=FACTS,
             mode="iptables",
-            node="node-a",
             store=self.store,
+            **{"node": "node-a"} | (reporter or {}),
         )
 
     def publish(self, event: SyncEvent) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from agent.addresses import Family
 from agent.failover.conditions import conditions_after
 from agent.proxy.state.ejection import Ejection, NodeState
+from agent.proxy.state.failures import Reason
 from agent.proxy.sync.events import FailoverChecked, FailoverSetsChecked, NodesProbed
 from tests.support.report.reporting_harness import ReportingHarness
 
@@ -38,3 +39,10 @@ def test_the_summary_counts_ejected_nodes():
     probed = NodesProbed({"a": NodeState.EJECTED, "b": NodeState.ANSWERING}, Ejection())
 
     assert after(probed).status.summary == "1 node is unreachable and ejected"
+
+
+def test_a_full_tally_is_named_but_does_not_degrade_the_node():
+    (condition,) = after(FailoverSetsChecked(Family.V4, (), (Reason.REFUSED,))).status.conditions
+
+    assert condition.details == ("some failed connections: too many addresses fail with refused",)
+    assert not condition.degrades

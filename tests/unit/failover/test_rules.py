@@ -78,10 +78,12 @@ def test_static_sets_have_the_fields_that_the_agent_writes() -> None:
         ), name
 
 
-def test_every_essential_set_has_an_overflow_counter() -> None:
+def test_every_essential_set_and_tally_has_an_overflow_counter() -> None:
     script = rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.EJECT, {})
     counted = set(re.findall(r'counter name "([\w-]+-full)"', script))
-    assert counted == set(map(sets.overflow_counter, sets.ESSENTIAL_SETS))
+    assert counted == set(
+        map(sets.overflow_counter, (*sets.ESSENTIAL_SETS, *sets.TALLIES.values()))
+    )
 
 
 @pytest.mark.parametrize("family", Family)

@@ -94,7 +94,7 @@ def test_top_reports_a_destination_whose_only_endpoint_refuses() -> None:
         closed = [{"name": SERVICE["spec"]["ports"][0]["name"], "port": 1, "protocol": "TCP"}]
         cluster.api.put(SERVICE, endpoint_slice("web", server.ips[0], ports=closed))
         cluster.settle()
-        text = f"{WEB}:80 refuses all connections"
+        text = "default/web 80/TCP: refused"
 
         def is_reported(*command: str) -> bool:
             """Trigger a refused connection, and return whether the command's output reports it."""
@@ -102,7 +102,6 @@ def test_top_reports_a_destination_whose_only_endpoint_refuses() -> None:
                 client.namespace.call(socket.create_connection, (WEB, 80))
             return text in output(node, *command)
 
-        # ``top`` only reports refusals from the last 10 s, so each poll triggers a new one.
         until(lambda: is_reported("top", "--once", "--interval", "0.1"))
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
-from agent.diagnostics.top.failover import read_refusals
+from agent.diagnostics.top.failover import refusing_endpoints
 from tests.support.failover.failover_cluster import (
     V4,
     V6,
@@ -129,8 +129,8 @@ def count_errors(cluster: RoutedCluster, service: Service) -> Callable[[], int]:
 
 def is_blamed(cluster: RoutedCluster, service: Service) -> bool:
     """Return whether the failover rules have recorded any of the Service's endpoints as failing."""
-    refusals = cluster.node.call(read_refusals, list(Family)[service.family], 60)
-    return service.address() in {key[:2] for key in refusals.endpoints}
+    refusals = cluster.node.call(refusing_endpoints, list(Family)[service.family], 60)
+    return service.address() in {key[:2] for key in refusals}
 
 
 @scenarios.add(

@@ -22,7 +22,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import CLIENT_IPS
-from agent.diagnostics.top.failover import read_refusals
+from agent.diagnostics.top.failover import refusing_endpoints
 from tests.support.failover.endpoints import (
     PENDING,
     REFUSED,
@@ -319,23 +319,21 @@ def icmp_rejection_reaches_the_client_and_blames_no_endpoint(
     for endpoint in endpoints:
         endpoint.filter("reject")
     assert cluster.passes_first_icmp_error(service, endpoints)
-    refusals = cluster.node.call(lambda: read_refusals(list(Family)[family], 60))
-    assert service.address() not in {key[:2] for key in refusals.endpoints}
+    refusals = cluster.node.call(lambda: refusing_endpoints(list(Family)[family], 60))
+    assert service.address() not in {key[:2] for key in refusals}
 
 
 @scenarios.add({"family": V4, "count": 1}, {"family": V6, "count": 2})
-def address_that_refuses_all_connections_is_recorded(
+def only_endpoints_that_refuse_are_recorded(
     cluster: FailoverCluster, family: int, count: int
 ) -> None:
     *refusing, healthy = endpoints = cluster.endpoints(count + 1, family)
     refuse(refusing)
-    closed, mixed = cluster.service(refusing), cluster.service(endpoints)
-    cluster.outcomes(closed, COUNT)
+    mixed = cluster.service(endpoints)
     cluster.use_until(mixed, lambda: all(endpoint.syns[TARGET] > COUNT for endpoint in endpoints))
-    refusals = cluster.node.call(lambda: read_refusals(list(Family)[family], 60))
-    assert refusals.destinations & {closed.address(), mixed.address()} == {closed.address()}
-    assert (*mixed.address(), refusing[0].ip) in refusals.endpoints
-    assert (*mixed.address(), healthy.ip) not in refusals.endpoints
+    refusals = cluster.node.call(lambda: refusing_endpoints(list(Family)[family], 60))
+    assert (*mixed.address(), refusing[0].ip) in refusals
+    assert (*mixed.address(), healthy.ip) not in refusals
 
 
 @scenarios.add(everywhere=True)

@@ -24,7 +24,7 @@ from scapy.layers.inet import IP, TCP
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
-from agent.diagnostics.top.failover import read_refusals
+from agent.diagnostics.top.failover import refusing_endpoints
 from agent.failover.packets import ACK, SYN, tcp_segment
 from tests.support.failover.endpoints import (
     PENDING,
@@ -501,8 +501,8 @@ def unreachable_endpoint_is_recorded(cluster: FailoverCluster, family: int) -> N
         break_endpoint(cluster, endpoint, "unreachable")
     service = cluster.service(endpoints)
     cluster.outcomes(service, 1)
-    refusals = cluster.node.call(lambda: read_refusals(list(Family)[family], 60))
-    assert service.address() in {key[:2] for key in refusals.endpoints}
+    refusals = cluster.node.call(lambda: refusing_endpoints(list(Family)[family], 60))
+    assert service.address() in {key[:2] for key in refusals}
 
 
 @pytest.fixture(scope="module")

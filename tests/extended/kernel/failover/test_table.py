@@ -23,7 +23,7 @@ from scapy.layers.inet import IP, TCP
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
-from agent.diagnostics.top.failover import Refusals, read_refusals
+from agent.diagnostics.top.failover import refusing_endpoints
 from agent.failover import elements, rules, sets
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.kernel.writer import TableWriter
@@ -82,7 +82,7 @@ def test_table_with_another_layout_is_replaced(host: Host) -> None:
     """Simulate a table left by an older version, with maps missing and a different set key."""
     earlier = "set refusing { typeof ip daddr . tcp dport; elements = { 10.1.0.1 . 80 }; }"
     host.namespace.run(["nft", f"table {TABLE} {{ {earlier}; chain gone {{ }}; }}"])
-    assert host.namespace.call(lambda: read_refusals(Family.V4, 60)) == Refusals()
+    assert host.namespace.call(lambda: refusing_endpoints(Family.V4, 60)) == []
     host.api.put(*WEB)
     agent = host.agent().start()
     assert "gone" not in listing(host.namespace)
@@ -262,6 +262,28 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
             cluster.outcomes(plain, 1, "external node-port")
             cluster.outcomes(service, 1)
             send_packets(cluster.clients["pod"], [late])
+            overflows = cluster.node.call(table.overflows)
+            assert tuple(filter(overflows.get, overflows)) == names
+
+
+def test_rules_report_each_tally_if_it_is_full() -> None:
+    with FailoverCluster(NFTABLES, "retry") as cluster:
+        refusing, healthy = cluster.endpoints(2)
+        refusing.refuse()
+        empty, closed = cluster.service([healthy]), cluster.service([refusing])
+        cluster.set_endpoints(empty, [])
+        remote = cluster.service([healthy], internalTrafficPolicy="Local")
+        retried = cluster.service([refusing, healthy])
+        cluster.select(retried, refusing)
+        table = TableWriter(Family.V4, SubprocessRunner(), RulesetPoller(), lambda: None)
+        cluster.callback(table.close)
+        present = cluster.node.call(table.elements)
+        cluster.agent.stop()  # or the agent would undo the test's changes to the table
+        for names in [(), *zip(sets.TALLIES.values())]:
+            fill_sets(cluster, present, names)
+            for service in (empty, closed, remote):
+                cluster.outcomes(service, 1, seconds=0.05)
+            assert cluster.outcomes(retried, 1) == {healthy.ip: 1}
             overflows = cluster.node.call(table.overflows)
             assert tuple(filter(overflows.get, overflows)) == names
 

@@ -267,7 +267,7 @@ def row_with_failures(
     refusing = {("10.96.0.1", 80, f"10.64.0.{n}") for n in refused} | {
         ("10.96.0.1", 81, "10.64.0.2")
     }
-    stats.set_refusals(refusing, {("10.96.0.1", 80), ("10.96.0.2", 80)})
+    stats.set_refusals(refusing)
     return stats.rows(1.0)[0]
 
 
@@ -294,18 +294,6 @@ def test_refusal_marks_only_its_tcp_port(protocol: str, refusing: list[bool]) ->
     row = row_with_failures(protocol, answered="", unanswered="")
 
     assert [endpoint.refusing for endpoint in row.endpoints] == refusing
-
-
-@pytest.mark.parametrize(
-    ("protocol", "refused", "expected"),
-    [("tcp", "12", ("10.96.0.1:80",)), ("tcp", "1", ()), ("udp", "12", ())],
-)
-def test_address_is_reported_as_refusing_only_if_all_its_endpoints_refuse(
-    protocol: str, refused: str, expected: tuple[str, ...]
-) -> None:
-    row = row_with_failures(protocol, answered="", unanswered="", refused=refused)
-
-    assert row.refusing_addresses == expected
 
 
 def test_ejected_endpoint_has_a_row_but_no_share() -> None:

@@ -38,6 +38,7 @@ ONLY_ONENTH = {
 }
 #: Maps each section of metrics.md, in order, to a regex for metric names. The first match wins.
 METRIC_TOPICS = {
+    "Failing Services": r"_service_failures_",
     "Sync duration": r"(proxy_rules|programming|restore)_duration",
     "INVALID drops and conntrack": r"ct_state_invalid|conntrack",
     "Failover": r"_failover_",

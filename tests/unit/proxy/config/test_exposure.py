@@ -1,4 +1,4 @@
-"""Tests that external IPs and node ports on 127.0.0.1 are off unless the user asks for them."""
+"""Tests that external IPs, node ports on 127.0.0.1 and names in public metrics are opt-in."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import yaml
 
 from agent.addresses import Family
 from agent.proxy.config.loader import LoadedConfig, load
-from agent.proxy.config.settings import address_policy, node_settings
+from agent.proxy.config.settings import address_policy, metrics_name_services, node_settings
 from agent.proxy.state.node import needs_route_localnet
 
 if TYPE_CHECKING:
@@ -178,3 +178,18 @@ def test_the_allowlists_accept_bare_ips(load_with: Loader) -> None:
     policy = address_policy(loaded.config)
     assert policy.external == ("192.0.2.7/32", "198.51.100.0/24")
     assert policy.load_balancer == ("2001:db8::1/128", "203.0.113.1/32")
+
+
+@pytest.mark.parametrize(
+    ("flags", "are_named"),
+    [
+        ("", True),
+        ("--metrics-bind-address=[::1]:10249", True),
+        ("--metrics-bind-address=0.0.0.0", False),
+        ("--metrics-bind-address=[::]:10249", False),
+        ("--metrics-bind-address=192.0.2.1:10249", False),
+        ("--metrics-bind-address=0.0.0.0 --metrics-service-names", True),
+    ],
+)
+def test_metrics_that_pods_can_read_name_services_only_on_request(flags, are_named):
+    assert metrics_name_services(load(*flags.split()).config) is are_named

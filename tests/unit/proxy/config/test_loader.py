@@ -102,6 +102,7 @@ NON_DEFAULT_VALUES = {
     "bindAddress": "192.0.2.8",
     "healthzBindAddress": "127.0.0.1:1",
     "metricsBindAddress": "127.0.0.1:2",
+    "metricsServiceNames": "true",
     "bindAddressHardFail": "true",
     "clusterCIDR": "10.0.0.0/8",
     "detectLocalMode": "NodeCIDR",

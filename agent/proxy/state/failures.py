@@ -1,0 +1,51 @@
+"""The ways in which connections to a Service fail, as counted by failover's table."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from agent.proxy.cluster.objects import Key
+
+#: How many of the flows that most recently sent invalid packets are reported.
+MAX_INVALID_FLOWS = 5
+
+
+class Reason(enum.StrEnum):
+    """Why a connection attempt failed. The values appear in metrics and JSON output."""
+
+    NO_ENDPOINTS = "no_endpoints"
+    #: The traffic policy is Local, and all endpoints are on other nodes.
+    NO_LOCAL_ENDPOINTS = "no_local_endpoints"
+    #: The client got an RST or an ICMP error.
+    REFUSED = "refused"
+    #: The destination replied to no client's SYN for several seconds.
+    UNANSWERED = "unanswered"
+    #: The connection succeeded, but only after a retry.
+    RECOVERED = "recovered"
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A way in which a Service's ``port``, such as ``53/UDP``, fails its clients."""
+
+    service: Key
+    port: str
+    reason: Reason
+    #: ``ServicePort.name``. Renaming a port doesn't make its failures different ones.
+    target: str = field(default="", compare=False)
+
+
+class InvalidPackets(NamedTuple):
+    """A flow whose packets conntrack considers invalid.
+
+    ``source`` and ``destination`` are ``ip:port`` for TCP, and IPs for other protocols. ``last_at``
+    is the monotonic time of the latest packet.
+    """
+
+    source: str
+    destination: str
+    packets: int
+    last_at: float

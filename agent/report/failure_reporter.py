@@ -1,0 +1,127 @@
+"""Report the connections that fail at each Service, and the flows that send invalid packets."""
+
+from __future__ import annotations
+
+import heapq
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.proxy.state.failures import MAX_INVALID_FLOWS, Reason
+from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync import events
+from agent.report.agent_status import FailingService, InvalidFlow, rfc3339
+from agent.report.outages import QUIET_SECONDS, Outages
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from agent.addresses import Family
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.state.failures import Failure, InvalidPackets
+    from agent.report.health import HealthState
+    from agent.report.outages import Series
+    from agent.report.outputs import Outputs
+
+log = logs.get()
+
+
+class FailureReporter:
+    """Keeps the record of outages, which never affects the agent's health.
+
+    ``names_services`` says whether the metric may name Services, and ``health`` has the clocks.
+    """
+
+    def __init__(
+        self, node: str, health: HealthState, outputs: Outputs, *, names_services: bool
+    ) -> None:
+        self._node = node
+        self._health = health
+        self._out = outputs
+        self._names_services = names_services
+        self._outages = Outages(health.monotonic)
+        self._announced: dict[Key | None, Series] = {}
+        self._invalid: dict[Family, Sequence[InvalidPackets]] = {}
+
+    def observe(self, event: events.SyncEvent) -> None:
+        """Record new failures, and announce each outage once it has lasted a while."""
+        if not isinstance(event, events.FailuresCounted):
+            return
+        self._invalid[event.family] = event.invalid_flows
+        self._announced = {
+            key: each for key, each in self._announced.items() if self.is_failing(key)
+        }
+        for failure, series in self._outages.add(event.counts).items():
+            if failure.service.name and failure.reason is not Reason.RECOVERED:
+                self._announced[failure.service] = series
+                self._announce(failure, self._describe(failure, series))
+
+    def is_failing(self, service: Key | None) -> bool:
+        """Return whether the outage that was last announced for a Service is still going on."""
+        series = self._announced.get(service)
+        return series is not None and self._health.monotonic() - series.last <= QUIET_SECONDS
+
+    def measure(self) -> dict[tuple[str, ...], float]:
+        """Return the series of ``onenth_service_failures_total``."""
+        if not self._names_services:
+            return {("", "", "", reason): total for reason, total in self._outages.totals.items()}
+        return {
+            (key.service.namespace, key.service.name, key.port, key.reason): series.total
+            for key, series in self._outages.recent().items()
+        }
+
+    def failing_services(self) -> tuple[FailingService, ...]:
+        """Return the ongoing outages, the worst first."""
+        rows = (self._describe(*item) for item in self._outages.ongoing().items())
+        return tuple(sorted(rows, key=lambda row: (row.is_recovered, -row.connections)))
+
+    def not_counted(self) -> str:
+        """Return why failures aren't counted, or an empty string if they are."""
+        statuses = self._out.statuses.values()
+        if any(status.failover == str(FailoverLevel.NONE) for status in statuses):
+            return "failover is set to none"
+        families = " and ".join(status.family for status in statuses if status.failover_error)
+        return f"{families} failover is unavailable" if families else ""
+
+    def invalid_flows(self) -> tuple[InvalidFlow, ...]:
+        """Return the flows that sent the latest invalid packets, within the last minute."""
+        start = self._health.monotonic() - QUIET_SECONDS
+        flows = (flow for each in self._invalid.values() for flow in each if flow.last_at > start)
+        return tuple(
+            InvalidFlow(flow.source, flow.destination, flow.packets, self._timestamp(flow.last_at))
+            for flow in heapq.nlargest(MAX_INVALID_FLOWS, flows, key=lambda flow: flow.last_at)
+        )
+
+    def _announce(self, failure: Failure, outage: FailingService) -> None:
+        self._out.record(
+            log.warning,
+            "Service is failing",
+            service=outage.service,
+            port=outage.port,
+            reason=outage.reason,
+            connections=outage.connections,
+            since=outage.since,
+        )
+        note = (
+            f"connections to {outage.port} through node {self._node}, and possibly others, have"
+            f" been failing since {outage.since} ({outage.reason});"
+            f" 'kubectl onenth explain svc/{failure.service.name} -n {failure.service.namespace}'"
+            " looks for the cause"
+        )
+        self._out.service_events.connections_failing(failure, note)
+
+    def _describe(self, failure: Failure, series: Series) -> FailingService:
+        now = self._health.monotonic()
+        service = f"{failure.service.namespace or '*'}/{failure.service.name or '*'}"
+        return FailingService(
+            service=service,
+            target=failure.target or service,
+            port=failure.port or "*",
+            reason=failure.reason.value,
+            connections=series.count,
+            since=self._timestamp(series.since),
+            age=round(now - series.since),
+            idle=round(now - series.last),
+        )
+
+    def _timestamp(self, monotonic: float) -> str:
+        return rfc3339(self._health.wall() - (self._health.monotonic() - monotonic))

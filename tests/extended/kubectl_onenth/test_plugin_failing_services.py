@@ -1,0 +1,68 @@
+"""Test how the plugin's ``status`` and ``top`` show the Services at which connections fail."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from agent.report.agent_status import FailingService
+from tests.support.kubectl_onenth.exec_cluster import FakeNode
+from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
+
+
+def failing(service, reason="no_endpoints", *, connections=30, age=10, idle=5):
+    since = "2026-01-31T12:04:50Z"
+    return FailingService(
+        service, f"{service}:http", "80/TCP", reason, connections, since, age, idle
+    )
+
+
+def node(name, *services, **fields):
+    commands = {
+        "status": printing(replace(agent_status(), failing_services=services, **fields)),
+        "top": printing({"rows": [], "failing_services": services}),
+    }
+    return FakeNode(name, lambda arguments: commands[arguments[0]](arguments))
+
+
+@pytest.mark.parametrize("command", ["status", "top"])
+def test_failures_are_merged_over_the_nodes_and_leave_the_exit_status_alone(cluster, command):
+    retried = failing("shop/cart", "recovered", connections=900)
+    cluster.reset(
+        [node("a", retried, failing("shop/web")), node("b", failing("shop/web", age=300, idle=1))]
+    )
+
+    result = kubectl_onenth(cluster, command)
+
+    first, *lines = result.stdout.splitlines()
+    assert first.endswith(" connections fail to shop/web")
+    header = lines.index("SERVICE    PORT    REASON        CONNECTIONS  SINCE  LAST  NODES")
+    assert lines[header + 1 : header + 3] == [
+        "shop/web   80/TCP  no_endpoints  60           5m     1s    a, b",
+        "shop/cart  80/TCP  recovered     900          10s    5s    a",
+    ]
+    assert result.exit_code == 0
+
+
+def test_top_shows_only_the_failures_of_the_selected_service(cluster):
+    cluster.reset([node("a", failing("shop/web2"), failing("shop/web"))], *web_objects())
+
+    output = kubectl_onenth(cluster, "top", "svc/web").stdout
+
+    assert output.startswith("shop/web: connections fail to shop/web\n")
+    assert "web2" not in output
+
+
+def test_long_list_says_how_many_rows_it_leaves_out(cluster):
+    cluster.reset([node("a", *(failing(f"shop/web-{number}") for number in range(30)))])
+
+    assert "... and 10 more (-o wide shows all)" in kubectl_onenth(cluster, "status").stdout
+
+
+def test_status_says_where_nothing_is_counted(cluster):
+    cluster.reset([node("a"), node("b", failures_not_counted="failover is set to none")])
+
+    output = kubectl_onenth(cluster, "status").stdout
+
+    assert output.startswith("healthy on all 2 nodes\n")
+    assert "failed connections are not counted, as failover is set to none" in output

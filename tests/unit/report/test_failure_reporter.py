@@ -1,0 +1,173 @@
+"""Tests for the record of failing Services, and for the metric, status, log and Event from it."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.addresses import Family
+from agent.cli.status import as_text
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.failures import Failure, InvalidPackets, Reason
+from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync.events import FailoverChecked, FailuresCounted
+from tests.support import decoded
+from tests.support.report.reporting_harness import ReportingHarness
+
+METRIC = "onenth_service_failures_total"
+
+
+def failure(
+    name: str = "web", namespace: str = "default", reason: Reason = Reason.REFUSED
+) -> Failure:
+    return Failure(Key(namespace, name), "80/TCP", reason)
+
+
+class Harness(ReportingHarness):
+    def __init__(self, *, names_services: bool = True, node: str = "node-a") -> None:
+        options = {"failover": FailoverLevel.RETRY, "names_services": names_services, "node": node}
+        super().__init__(reporter=options)
+        self.store.put_service(decoded.service("web", namespace="default"))
+
+    def fail(self, *failures: Failure, seconds: int = 0) -> None:
+        """Count one connection for each failure now, and every 5 s for ``seconds``."""
+        for step in range(seconds // 5 + 1):
+            self.now += 5 * bool(step)
+            self.publish(FailuresCounted(Family.V4, dict.fromkeys(failures, 1)))
+
+    def series(self) -> dict[tuple[str, ...], float]:
+        (metric,) = self.reporter.metrics.service_failures.collect()
+        return {tuple(sample.labels.values()): sample.value for sample in metric.samples}
+
+    def text(self) -> str:
+        return "\n".join(as_text(self.status))
+
+
+@pytest.fixture(name="harness")
+def _harness() -> Harness:
+    return Harness()
+
+
+def test_status_says_since_when_a_service_has_been_failing(harness: Harness) -> None:
+    since = harness.status.at
+    harness.fail(failure(), seconds=20)
+    harness.now += 3
+
+    (row,) = harness.status.failing_services
+    assert (row.age, row.idle) == (23, 3)
+    assert f"default/web 80/TCP: refused, 5 since {since}" in harness.text()
+
+
+def test_quiet_minute_ends_an_outage_but_not_its_series(harness: Harness) -> None:
+    harness.fail(failure(), seconds=20)
+    harness.now += 61
+    assert harness.status.failing_services == ()
+
+    harness.fail(failure())
+    assert [(row.connections, row.age) for row in harness.status.failing_services] == [(1, 0)]
+    assert harness.series() == {("default", "web", "80/TCP", "refused"): 6}
+
+
+def test_series_goes_after_15_quiet_minutes(harness: Harness) -> None:
+    harness.fail(failure())
+    harness.now += 901
+    assert harness.series() == {}
+
+
+def test_unnamed_series_have_only_the_reason_and_never_go_backwards() -> None:
+    harness = Harness(names_services=False)
+    harness.fail(failure("a"), failure("b"))
+    harness.now += 901
+    harness.fail(failure("c"))
+
+    assert harness.series() == {("", "", "", each): 3 * (each is Reason.REFUSED) for each in Reason}
+
+
+def test_namespace_over_its_limit_does_not_hide_another(harness: Harness) -> None:
+    harness.fail(*(failure(f"web-{number}", "noisy") for number in range(5000)))
+    harness.fail(failure())
+
+    series = harness.series()
+    assert len(series) == 22
+    assert series["noisy", "", "", "refused"] == 4980
+    assert series["default", "web", "80/TCP", "refused"] == 1
+
+
+def test_series_are_bounded_and_lose_no_failure(harness: Harness) -> None:
+    harness.fail(*(failure("web", f"ns-{n}", reason) for n in range(5000) for reason in Reason))
+
+    assert len(harness.series()) <= 500 + len(Reason)
+    assert sum(harness.series().values()) == 5000 * len(Reason)
+
+
+def test_recovered_connections_do_not_crowd_out_failures(harness: Harness) -> None:
+    harness.fail(*(failure("web", f"ns-{n}", Reason.RECOVERED) for n in range(1000)))
+    harness.fail(failure())
+
+    assert harness.status.failing_services[0].service == "default/web"
+
+
+def test_ended_outages_make_way_for_a_new_one(harness: Harness) -> None:
+    harness.fail(*(failure(f"old-{number}") for number in range(20)))
+    harness.now += 61
+    harness.fail(failure())
+
+    assert ("default", "web", "80/TCP", "refused") in harness.series()
+    assert len(harness.series()) == 20
+
+
+@pytest.mark.parametrize(("seconds", "times"), [(25, 0), (30, 1), (300, 1)])
+def test_outage_is_announced_once_after_30_seconds(
+    harness: Harness, seconds: int, times: int
+) -> None:
+    harness.fail(failure(), failure(reason=Reason.RECOVERED), seconds=seconds)
+
+    assert len(harness.events("Service is failing")) == times
+    events = [(notice.reason, notice.service) for notice in harness.notices]
+    assert events == [("ConnectionsFailing", Key("default", "web"))] * times
+
+
+def test_all_nodes_give_the_event_the_same_name() -> None:
+    identities = set()
+    for number in range(2):
+        harness = Harness(node=f"node-{number}")
+        harness.now += 100 * number
+        harness.fail(failure(), seconds=30)
+        identities.add(harness.notices[0].identity)
+    assert len(identities) == 1
+
+
+def test_undelivered_event_is_dropped_when_the_outage_ends(harness: Harness) -> None:
+    harness.fail(failure(), seconds=30)
+    assert harness.reporter.is_current(harness.notices[0])
+    harness.now += 61
+    assert not harness.reporter.is_current(harness.notices[0])
+
+
+def test_failing_service_does_not_change_the_health(harness: Harness) -> None:
+    before = harness.status
+    harness.fail(failure(), seconds=60)
+    assert (harness.status.state, harness.status.summary) == (before.state, before.summary)
+
+
+def test_status_says_that_nothing_is_counted_without_failover() -> None:
+    text = "\n".join(as_text(ReportingHarness().status))
+    assert "not counted     failed connections, as failover is set to none" in text
+
+
+def test_status_says_that_nothing_is_counted_without_a_table(harness: Harness) -> None:
+    assert "not counted" not in harness.text()
+    harness.publish(FailoverChecked(Family.V6, "nft is not installed"))
+    assert "failed connections, as IPv6 failover is unavailable" in harness.text()
+
+
+def test_status_lists_the_five_latest_invalid_flows_for_a_minute(harness: Harness) -> None:
+    for family, ages in ((Family.V4, (1, 3, 5, 7)), (Family.V6, (2, 4, 6))):
+        flows = [InvalidPackets(f"from-{age}", "to", 1, harness.now - age) for age in ages]
+        harness.publish(FailuresCounted(family, {}, flows))
+
+    assert [flow.source for flow in harness.status.invalid_flows] == [
+        f"from-{n}" for n in range(1, 6)
+    ]
+    assert "latest INVALID packets\n  from-1 to to: 1, last at " in harness.text()
+    harness.now += 60
+    assert harness.status.invalid_flows == ()
