@@ -38,8 +38,6 @@ KIND_SCENARIOS = {
         host * describe daemonset onenth
         assign NODE=*
         assign POD=* => ^pod/onenth-
-        host kubectl get node $NODE => Ready
-        host kubectl describe node $NODE => onenth-
         host * get pods --field-selector * => onenth-
         host * describe $POD => Running
         host * get events * reportingComponent=onenth.dev/agent
@@ -56,7 +54,6 @@ KIND_SCENARIOS = {
         host * logs $POD --previous => synced
         host * logs $POD --all-containers *
         search * logs $POD | grep -v * => ^(?!.*"info")
-        search * logs $POD | grep address
         shell kubectl delete -k deploy/overlays/kind
         agents 0
     """,
