@@ -166,6 +166,13 @@ FAILOVER_SYNC = 1.5
 #: Additional RSS in MiB. The agent keeps a copy of what it has written to failover's nftables sets.
 FAILOVER_MEMORY = 25.0
 
+# Counting failures, while every Service is failing
+
+#: The series of ``onenth_service_failures_total``: 500, and one per reason for the rest.
+FAILURE_SERIES = 505
+#: The median time from an endpoint change to its rules, relative to when no Service is called.
+FAILURE_LATENCY = 1.5
+
 # ``--failover eject``, relative to ``--failover retry``, in nftables mode
 
 #: The agent's CPU time during continuous rollouts. Only ``eject`` looks for connections to removed
