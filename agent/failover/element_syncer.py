@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from agent.failover.sets import Element, SetKey
     from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.destinations import Destination, DestinationChange
+    from agent.proxy.state.destinations import DestinationChange, PortEndpoints
     from agent.proxy.state.model import FailoverLevel
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
@@ -198,7 +198,7 @@ class ElementSyncer:
         return elements
 
 
-def _source_ranges(destinations: Iterable[Destination]) -> set[tuple[SetKey, tuple[str, ...]]]:
+def _source_ranges(destinations: Iterable[PortEndpoints]) -> set[tuple[SetKey, tuple[str, ...]]]:
     """Return ``((IP, port), source ranges)`` for each TCP load balancer IP and external IP.
 
     External IPs are listed with empty ranges. That way, turning one into a load balancer IP with

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from agent.addresses import Family
     from agent.failover.sets import Element, SetKey
-    from agent.proxy.state.destinations import Destination, Destinations
+    from agent.proxy.state.destinations import Destinations, PortEndpoints
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2
@@ -44,7 +44,7 @@ def node_elements(node_ips: Iterable[str]) -> set[Element]:
 
 
 def service_elements(
-    destinations: Iterable[Destination],
+    destinations: Iterable[PortEndpoints],
     level: FailoverLevel,
     current: Mapping[SetKey, Mapping[str, str | int]],
     *,
@@ -81,7 +81,7 @@ def service_elements(
     return elements
 
 
-def _unavailable(destination: Destination) -> Iterator[Element]:
+def _unavailable(destination: PortEndpoints) -> Iterator[Element]:
     """Yield the addresses at which the rules count the connections that get no endpoint."""
     port = destination.port
     if port.protocol == "sctp" or (destination.internal and destination.external):
@@ -99,7 +99,7 @@ def _unavailable(destination: Destination) -> Iterator[Element]:
             yield sets.node_port_set_name(name), (port.node_port,)
 
 
-def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list[SetKey]:
+def restricted_keys(destination: PortEndpoints, node_ips: Collection[str]) -> list[SetKey]:
     """Return the ``(IP, port)`` addresses where alternates could let a blocked client through.
 
     These are load balancer IPs that have ``loadBalancerSourceRanges`` and are also in ``node_ips``.
@@ -114,7 +114,7 @@ def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list
 
 
 def stale_alternates(
-    written: Iterable[Element], destinations: Iterable[Destination], level: FailoverLevel
+    written: Iterable[Element], destinations: Iterable[PortEndpoints], level: FailoverLevel
 ) -> set[Element]:
     """Return the alternate map elements that a change to a Service invalidates.
 
@@ -131,7 +131,9 @@ def stale_alternates(
     return stale
 
 
-def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[list[str], list[str]]:
+def _set_names(
+    destination: PortEndpoints, node_level: FailoverLevel
+) -> tuple[list[str], list[str]]:
     """Return ``(retry set names, ejection set names)`` in which to list a Service port."""
     port = destination.port
     if port.pins_clients_on(node_level):
@@ -158,7 +160,7 @@ def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[lis
 
 
 def _address_pools(
-    destination: Destination, node: str
+    destination: PortEndpoints, node: str
 ) -> Iterator[tuple[SetKey, alternates.AlternatePool, int]]:
     """Yield ``(set key, possible alternates, usable endpoint count)`` for each Service address."""
     port = destination.port

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from agent.failover.nodes.removed_endpoints import RemovedEndpoints
     from agent.failover.sets import SetKey
-    from agent.proxy.state.destinations import Destination
+    from agent.proxy.state.destinations import PortEndpoints
     from agent.proxy.state.ejection import Ejection
 
 _STALL_SECONDS = 10.0
@@ -162,7 +162,7 @@ class ResetPolicy:
         self._node_level = node_level
         self._removed = removed
 
-    def is_abandoned(self, destination: Destination, ip: str) -> bool:
+    def is_abandoned(self, destination: PortEndpoints, ip: str) -> bool:
         """Return whether stalled connections from a Service port to ``ip`` may be reset."""
         level = destination.port.failover_on(self._node_level)
         if level < FailoverLevel.EJECT or destination.serving_endpoint(ip):
@@ -173,7 +173,7 @@ class ResetPolicy:
         # With no ready endpoint to reconnect to, the client's best chance is to keep waiting.
         return any(endpoint.ready for endpoint in destination.selected)
 
-    def is_on_dead_node(self, destination: Destination, ip: str, dead: Ejection) -> bool:
+    def is_on_dead_node(self, destination: PortEndpoints, ip: str, dead: Ejection) -> bool:
         """Return whether all connections from a Service port to ``ip`` should be reset.
 
         ``dead`` holds the nodes that are confirmed dead. Only the Service's own endpoints say where

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from agent.proxy.cluster.client import Client
     from agent.proxy.cluster.objects import Key, Node
     from agent.proxy.config.settings import Config
-    from agent.proxy.state.destinations import Destination
+    from agent.proxy.state.destinations import PortEndpoints
     from agent.proxy.sync.events import ReportEvent, SyncEvent, WorkerEvent
     from agent.report.metrics import Metrics
 
@@ -212,7 +212,7 @@ class FailoverComponents:
         if any(change.after and not change.before for change in event.changes):
             resetter.wake()
 
-    def _resets_on_death(self, destinations: Iterable[Destination]) -> bool:
+    def _resets_on_death(self, destinations: Iterable[PortEndpoints]) -> bool:
         """Return whether a Service with these ports loses its connections to a dead node."""
         return any(
             destination.port.failover_on(self._level) is FailoverLevel.FULL

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.addresses import Family
-    from agent.proxy.state.destinations import Destination, DestinationChange
+    from agent.proxy.state.destinations import DestinationChange, PortEndpoints
 
 #: The placeholder node name for endpoints that have no ``nodeName``.
 UNNAMED = ""
@@ -97,7 +97,7 @@ def _as_tuple(node: str) -> tuple[str]:
     return (node,)
 
 
-def _remote_endpoints(destinations: Iterable[Destination]) -> set[tuple[str, str]]:
+def _remote_endpoints(destinations: Iterable[PortEndpoints]) -> set[tuple[str, str]]:
     """Return ``(node name, IP)`` for each ready or serving endpoint that isn't on this node."""
     return {
         (endpoint.node, endpoint.ip)

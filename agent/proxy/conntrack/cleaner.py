@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from agent.addresses import Family, SocketAddress
     from agent.linux.conntrack import ConntrackEntry
-    from agent.proxy.state.destinations import Destination, DestinationChange, Destinations
+    from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
     from agent.proxy.sync.events import SyncEvent
 
     #: Called after each scan with the IP family, its duration in seconds and the entries deleted.
@@ -205,12 +205,14 @@ class UnansweredCleaner(Cleaner):
                 yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
 
 
-def with_protocol(destinations: Iterable[Destination], *protocols: str) -> Iterator[Destination]:
+def with_protocol(
+    destinations: Iterable[PortEndpoints], *protocols: str
+) -> Iterator[PortEndpoints]:
     """Yield the Service ports that use one of ``protocols``."""
     return (destination for destination in destinations if destination.port.protocol in protocols)
 
 
-def _translated(destinations: Iterable[Destination]) -> set[tuple[SocketAddress, bool, bool]]:
+def _translated(destinations: Iterable[PortEndpoints]) -> set[tuple[SocketAddress, bool, bool]]:
     """Return the TCP and SCTP addresses that have endpoints, and for which kinds of traffic."""
     return {
         (address, bool(destination.internal), bool(destination.external))
@@ -220,7 +222,7 @@ def _translated(destinations: Iterable[Destination]) -> set[tuple[SocketAddress,
     }
 
 
-def _selected_tcp_endpoints(destinations: Iterable[Destination]) -> set[tuple[str, str]]:
+def _selected_tcp_endpoints(destinations: Iterable[PortEndpoints]) -> set[tuple[str, str]]:
     """Return ``(Service port name, ip:port)`` for each TCP endpoint that gets new connections."""
     return {
         (destination.port.port_name, endpoint.address)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from agent.linux.conntrack import ConntrackEntry
     from agent.proxy.cluster.objects import Key
     from agent.proxy.conntrack.cleaner import Measure
-    from agent.proxy.state.destinations import Destination, DestinationChange, Destinations
+    from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
     from agent.proxy.state.model import ServicePort
     from agent.proxy.sync.events import DestinationsChanged, SyncEvent
 
@@ -66,7 +66,7 @@ class UdpCleaner(Cleaner):
     ) -> Iterator[list[ConntrackEntry]]:
         changes = [change for event in events for change in event.changes]
         abandoned = [event.abandoned for event in events if event.abandoned]
-        former_at: dict[SocketAddress, list[Destination]] = defaultdict(list)
+        former_at: dict[SocketAddress, list[PortEndpoints]] = defaultdict(list)
         for port in with_protocol((port for change in changes for port in change.before), "udp"):
             for address in port.port.socket_addresses:
                 former_at[address].append(port)
@@ -120,11 +120,11 @@ class UdpCleaner(Cleaner):
                     addresses |= {(ip, port) for _, ip, port in destination.port.socket_addresses}
         return conntrack.udp_flows(family, addresses, endpoint_ips)
 
-    def _withdrawn_ips(self, before: Destination, after: Destination) -> set[str]:
+    def _withdrawn_ips(self, before: PortEndpoints, after: PortEndpoints) -> set[str]:
         ips = {each.ip for each in before.serving if not after.serves((each.ip, each.port))}
         return ips | (after.ejected - before.ejected) if self._moves(after) else ips
 
-    def _moves(self, destination: Destination) -> bool:
+    def _moves(self, destination: PortEndpoints) -> bool:
         port = destination.port
         return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
 
@@ -172,7 +172,7 @@ def _uses_node_port_on_closed_ip(entry: ConntrackEntry, current: Destinations) -
     return node_port is not None and node_port.serves(entry.endpoint)
 
 
-def _by_rules(destinations: Sequence[Destination]) -> dict[object, Destination]:
+def _by_rules(destinations: Sequence[PortEndpoints]) -> dict[object, PortEndpoints]:
     """Key UDP ports by all that decides which packets are translated, whatever the endpoint."""
     return {
         (each.port, bool(each.selected), bool(each.internal), bool(each.external)): each

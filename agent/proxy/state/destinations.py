@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _NOT_EJECTED = frozenset[str]()
 
 
-class Destination(msgspec.Struct, frozen=True, gc=False):
+class PortEndpoints(msgspec.Struct, frozen=True, gc=False):
     """A Service port and several subsets of its endpoints, each sorted by ``ip:port`` string.
 
     Attributes:
@@ -110,8 +110,8 @@ class DestinationChange(NamedTuple):
     """The ports of one Service before and after a sync."""
 
     service: Key
-    before: tuple[Destination, ...]
-    after: tuple[Destination, ...]
+    before: tuple[PortEndpoints, ...]
+    after: tuple[PortEndpoints, ...]
 
 
 class PendingChanges(NamedTuple):
@@ -142,13 +142,13 @@ class Destinations:
         self.node_ips = frozenset[str]()
         self.node_name = ""
         self.quarantined: frozenset[Key] = frozenset()
-        self._by_service: dict[Key, tuple[Destination, ...]] = {}
-        self._by_address: dict[SocketAddress, Destination] = {}
-        self._by_cluster_ip: dict[str, Destination] = {}  # any one of the Service's ports
+        self._by_service: dict[Key, tuple[PortEndpoints, ...]] = {}
+        self._by_address: dict[SocketAddress, PortEndpoints] = {}
+        self._by_cluster_ip: dict[str, PortEndpoints] = {}  # any one of the Service's ports
         self._generation = 0
         self._zone = ""
 
-    def __iter__(self) -> Iterator[Destination]:
+    def __iter__(self) -> Iterator[PortEndpoints]:
         """Yield all Service ports. Only the main thread may do this."""
         for destinations in self._by_service.values():
             yield from destinations
@@ -157,7 +157,7 @@ class Destinations:
         """Return the Services that have ports. Only the main thread may iterate over them."""
         return self._by_service.keys()
 
-    def at(self, protocol: str, address: tuple[str, int]) -> Destination | None:
+    def at(self, protocol: str, address: tuple[str, int]) -> PortEndpoints | None:
         """Return the Service port at ``(IP, port)``, which may be a node port, or None."""
         ip, port = address
         destination = self._by_address.get((protocol, ip, port))
@@ -169,7 +169,7 @@ class Destinations:
         """Return whether a Service has this cluster IP."""
         return ip in self._by_cluster_ip
 
-    def of_service(self, key: Key) -> tuple[Destination, ...]:
+    def of_service(self, key: Key) -> tuple[PortEndpoints, ...]:
         """Return a Service's ports, or an empty tuple if it isn't in the index."""
         return self._by_service.get(key, ())
 
@@ -218,7 +218,7 @@ class Destinations:
             self._by_service.pop(change.service, None)
 
 
-def _build_destinations(record: ServiceRecord, node: NodeConfig) -> tuple[Destination, ...]:
+def _build_destinations(record: ServiceRecord, node: NodeConfig) -> tuple[PortEndpoints, ...]:
     listed = record.listed_endpoints(node.family)
     is_truncated = bool(record.endpoint_limit_problem(node.family))
     destinations = []
@@ -242,7 +242,7 @@ def _build_destinations(record: ServiceRecord, node: NodeConfig) -> tuple[Destin
             )
 
         destinations.append(
-            Destination(
+            PortEndpoints(
                 port=port,
                 listed=all_listed,
                 serving=serving,
@@ -264,6 +264,6 @@ def _for_all_clients(selection: Selection) -> tuple[Endpoint, ...]:
     return tuple(endpoint for endpoint in selection.local if endpoint.address in in_cluster)
 
 
-def ejected_of(destinations: Iterable[Destination]) -> frozenset[str]:
+def ejected_of(destinations: Iterable[PortEndpoints]) -> frozenset[str]:
     """Return the endpoint IPs that are ejected from any of the given Service ports."""
     return _NOT_EJECTED.union(*(destination.ejected for destination in destinations))
