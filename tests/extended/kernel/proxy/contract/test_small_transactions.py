@@ -20,7 +20,7 @@ from agent.addresses import Family
 from agent.errors import CpuTimeoutError, RestoreError
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
-from agent.modes import MODES, configured_mode
+from agent.modes import MODES, configured_mode, installed_rules
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.settings import node_settings
@@ -82,6 +82,8 @@ class SmallBufferNode:
         self.router = router
         self.mode = configured_mode(config, self.runner)
         self.mode.probe()
+        modes = installed_rules(config, self.runner)
+        (self.installed,) = (rules for rules in modes if rules.mode == name)
         facts = self.mode.kernel_facts(V4, KernelFacts(addresses=(f"{NODE_IP}/24",)))
         self.settings = node_config(V4, node_settings(config), NodeInfo(ips=(NODE_IP,)), facts)
         self.store = Store(NODE)
@@ -235,10 +237,10 @@ def test_a_restart_interrupts_no_service(
 def test_cleanup_removes_all_rules(node: SmallBufferNode, namespace: Namespace) -> None:
     """Like a sync, cleanup has to keep its transactions within the size limit."""
     namespace.call(node.sync)
-    removed = namespace.call(node.mode.cleanup, backend=None, dry_run=False)
+    removed = namespace.call(node.installed.cleanup, backend=None, dry_run=False)
 
     assert [problem for result in removed for problem in result.problems] == []
-    assert namespace.call(node.mode.proxies, [V4]) == set()
+    assert namespace.call(node.installed.proxies, [V4]) == set()
 
 
 @pytest.mark.parametrize("affinity", ["None", "ClientIP"])
