@@ -7,7 +7,7 @@ listens for the probes.
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -27,9 +27,8 @@ from agent.proxy.node_addresses import list_node_addresses
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
-    from agent.diagnostics.node_report import NodeReport
     from agent.diagnostics.probe.model import Path, ProbeResult, Source
     from agent.diagnostics.programmed import ProgrammedDestination
     from agent.linux.subprocess_runner import Runner
@@ -59,6 +58,14 @@ class Traffic(msgspec.Struct, frozen=True):
         return has_failed or any(connection.has_failed for connection in self.connections)
 
 
+class _Round(NamedTuple):
+    """What came of one round of probes and plain connections, before it is judged."""
+
+    results: list[ProbeResult]
+    connections: list[Connection]
+    skipped: list[str]
+
+
 class NodeMatrix:
     """The paths from this node to some destinations, given the node's ``rules``.
 
@@ -82,6 +89,7 @@ class NodeMatrix:
         self._endpoints = {d: _endpoints(self._rules.get(d.key)) for d in destinations}
         by_port = [[ConnectTarget(e, d.protocol) for e in es] for d, es in self._endpoints.items()]
         self._targets = plan.take_in_turn(by_port, sum(map(len, by_port)))
+        self._sample = [each for each in self._targets if each.protocol != "sctp"][:MAX_ENDPOINTS]
         self._local = _local_endpoints(target.endpoint for target in self._targets)
         internal = unique(each.family for each in destinations if not (each.is_external or named))
         self._pods = {family: self._sample_pod(family) for family in internal}
@@ -91,52 +99,67 @@ class NodeMatrix:
 
         Without ``is_for_service``, it is the node that is being tested, and not the endpoints.
         """
-        sample = [target for target in self._targets if target.protocol != "sctp"][:MAX_ENDPOINTS]
+        paths = self._plan(others)
+        own = [each for each in self._sample if is_for_service and each.endpoint in self._local]
+        first = self._send(paths, own, delay=None)
+        traffic = self._confirm_failures(first)
+
+        # An aimed probe skips the rules with which the Service turns a client away on purpose.
+        closed = {cell.path for cell in traffic.cells if cell.fate.is_intended}
+        cells = [c for c in traffic.cells if not (c.path.aim and c.path.unaimed in closed)]
+        skipped = unique([*traffic.skipped, *self._left_out(is_for_service=is_for_service)])
+        return Traffic(cells, traffic.connections, skipped)
+
+    def _plan(self, others: Iterable[Path]) -> list[Path]:
+        """Return the paths to the addresses, then the ``others``, then those to the endpoints."""
+        pods = list(filter(None, self._pods.values()))
+        addresses = plan.address_paths(self._destinations, self._named, pods)
         # Without clusterCIDR, any endpoint may be in the pod network.
         columns = {
             each: not self._config.cluster_cidr or self._is_pod(split_endpoint(each.endpoint)[0])
-            for each in sample
+            for each in self._sample
         }
-        pods = list(filter(None, self._pods.values()))
-        paths = plan.address_paths(self._destinations, self._named, pods)
-        paths = [*paths, *others, *plan.aimed_paths(paths, self._choices, columns, self._named)]
-        own = [target for target in sample if is_for_service and target.endpoint in self._local]
-        report, first = self._send(paths, own, None)
-        connections, skipped = list(report.connections), list(report.probes.skipped)
-
-        known = {each: endpoints for each, endpoints in self._endpoints.items() if endpoints}
-        judge = Judge(named=self._named, endpoints=known, hidden_cause=self._hidden_cause)
-        cells = judge.cells(first, ())
-        # Nobody listens at the far end, so there is no point in repeating a UDP probe that left.
-        paths = [cell.path for cell in cells if cell.fate.has_failed]
-        own = [connection.target for connection in connections if connection.has_failed]
-        if paths or own:
-            delay = plan.repeat_delay(self._config.min_sync_period or 0)
-            report, repeats = self._send(paths, own, delay)
-            skipped += report.probes.skipped
-            judge = self._with_changes(judge)
-            cells = judge.cells(first, repeats)
-            connections = [each for each in connections if not each.has_failed]
-            connections += [each for each in report.connections if judge.stands(each, cells)]
-
-        if is_for_service and len(self._targets) > MAX_ENDPOINTS:
-            skipped.append(f"Only {len(sample)} of {len(self._targets):,} endpoints were probed.")
-        for family in (family for family, ip in self._pods.items() if not ip):
-            skipped.append(f"No pod was tested with {family.value}: found none in clusterCIDR.")
-        # An aimed probe skips the rules with which the Service turns a client away on purpose.
-        closed = {cell.path for cell in cells if cell.fate.is_intended}
-        cells = [c for c in cells if not (c.path.aim and c.path.unaimed in closed)]
-        return Traffic(cells, connections, unique(skipped))
+        aimed = plan.aimed_paths(addresses, self._choices, columns, self._named)
+        return [*addresses, *others, *aimed]
 
     def _send(
         self, paths: Sequence[Path], connections: Iterable[ConnectTarget], delay: float | None
-    ) -> tuple[NodeReport, list[ProbeResult]]:
+    ) -> _Round:
         run = plan.Run()
         batch = Batch(run.number, run.probes(paths))
         request = NodeRequest(delay=delay, batch=batch, connections=tuple(connections))
         report = send_traffic(request, self._config, self._runner)
         locations = dict.fromkeys(self._local, _HERE)
-        return report, list(follow(_HERE, paths, batch.probes, {_HERE: report.probes}, locations))
+        results = follow(_HERE, paths, batch.probes, {_HERE: report.probes}, locations)
+        return _Round(list(results), list(report.connections), list(report.probes.skipped))
+
+    def _confirm_failures(self, first: _Round) -> Traffic:
+        """Judge the first round. If anything failed, repeat that after a pause and judge both."""
+        known = {each: endpoints for each, endpoints in self._endpoints.items() if endpoints}
+        judge = Judge(named=self._named, endpoints=known, hidden_cause=self._hidden_cause)
+        cells = judge.cells(first.results, ())
+        # Nobody listens at the far end, so there is no point in repeating a UDP probe that left.
+        failed_paths = [cell.path for cell in cells if cell.fate.has_failed]
+        failed_targets = [each.target for each in first.connections if each.has_failed]
+        if not (failed_paths or failed_targets):
+            return Traffic(cells, first.connections, first.skipped)
+
+        delay = plan.repeat_delay(self._config.min_sync_period or 0)
+        second = self._send(failed_paths, failed_targets, delay)
+
+        judge = self._with_changes(judge)
+        cells = judge.cells(first.results, second.results)
+        connections = [each for each in first.connections if not each.has_failed]
+        connections += [each for each in second.connections if judge.stands(each, cells)]
+        return Traffic(cells, connections, first.skipped + second.skipped)
+
+    def _left_out(self, *, is_for_service: bool) -> Iterator[str]:
+        """Yield a sentence for the endpoints and for the clients that the matrix doesn't have."""
+        if is_for_service and len(self._targets) > MAX_ENDPOINTS:
+            yield f"Only {len(self._sample)} of {len(self._targets):,} endpoints were probed."
+        for family, ip in self._pods.items():
+            if not ip:
+                yield f"No pod was tested with {family.value}: found none in clusterCIDR."
 
     def _choices(self, destination: Destination) -> tuple[Collection[str], Collection[str]]:
         rule = self._rules.get(destination.key)

@@ -50,7 +50,13 @@ def find_differences(
     return {key: difference for key, difference in differences.items() if any(difference)}
 
 
-def lasting_differences(
+def without_passing_differences(facts: Facts, evidence: Evidence) -> Evidence:
+    """Drop the differences that disappear if the same rules are compared with newer ``facts``."""
+    differences = _lasting_differences(facts, evidence.reports, evidence)
+    return dataclasses.replace(evidence, differences=differences)
+
+
+def _lasting_differences(
     facts: Facts, reports: Mapping[str, NodeReport], earlier: Evidence
 ) -> dict[tuple[str, Destination], Difference]:
     """Like ``find_differences``, but keep only what ``earlier`` has too."""
@@ -120,7 +126,7 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
         findings = repeated_findings(earlier, report.findings)
         responses[name] = replace(report, findings=findings, probes=ProbeReport(skipped=skipped))
 
-    differences = lasting_differences(facts, second.reports, first)
+    differences = _lasting_differences(facts, second.reports, first)
     dns_server = facts.dns.server if facts.dns else ""
 
     def is_current(target: ConnectTarget) -> bool:
@@ -139,4 +145,5 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
         attempts=attempts,
         answers=answers,
         sample_pods=first.sample_pods,
+        first_round=first,
     )

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from agent.diagnostics.node_report import NodeReport
-    from agent.diagnostics.probe.judge import Cell
+    from agent.diagnostics.probe.judge import Cell, Judge
     from agent.diagnostics.probe.model import ProbeResult
     from agent.diagnostics.target import ConnectTarget, Destination
     from kubectl_onenth.objects.pod_object import PodObject
@@ -85,7 +85,7 @@ class Evidence:
             a pod refuses a connection, its node tries the ``candidate_ports``.
         at_localhost: Maps ``(pod name, port)`` to whether the pod listens on localhost, for the
             ports that could be checked with a port-forward.
-        had_transient_failure: Whether something failed in only one of the rounds.
+        first_round: The evidence of the first round alone, or None if there was no second.
     """
 
     responses: Mapping[str, NodeReport | NoResponse] = dataclasses.field(default_factory=dict)
@@ -97,7 +97,7 @@ class Evidence:
     answers: Sequence[Connection] = ()
     pod_ports: Mapping[ConnectTarget, Connection] = dataclasses.field(default_factory=dict)
     at_localhost: Mapping[tuple[str, int], bool] = dataclasses.field(default_factory=dict)
-    had_transient_failure: bool = False
+    first_round: Evidence | None = None
     cells: Sequence[Cell] = ()
     sample_pods: Mapping[str, PodObject] = dataclasses.field(default_factory=dict)
 
@@ -120,6 +120,19 @@ class Evidence:
     def has_failures(self) -> bool:
         """Whether any probe or test connection failed."""
         return bool(self.failed_attempts) or any(cell.fate.has_failed for cell in self.cells)
+
+    @property
+    def had_transient_failure(self) -> bool:
+        """Whether something failed in the first round, and nothing in the second."""
+        return bool(self.first_round and self.first_round.has_failures) and not self.has_failures
+
+    def judged_by(self, judge: Judge) -> Evidence:
+        """Add the ``cells``. After two rounds, also drop the attempts that they overrule."""
+        if self.first_round is None:
+            return dataclasses.replace(self, cells=judge.cells(self.probes, ()))
+        cells = judge.cells(self.first_round.probes, self.probes)
+        attempts = [each for each in self.attempts if judge.stands(each.connection, cells)]
+        return dataclasses.replace(self, cells=cells, attempts=attempts)
 
     def refusals(self, endpoints: Iterable[ServiceEndpoint]) -> list[Attempt]:
         """Return the attempts that prove that one of ``endpoints`` has no listener."""

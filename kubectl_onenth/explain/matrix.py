@@ -148,11 +148,11 @@ def _is_far(endpoint: ServiceEndpoint) -> bool:
     return not endpoint.node and ipaddress.ip_address(endpoint.ip).is_global
 
 
-def make_judge(facts: Facts, earlier: Sequence[Facts]) -> Judge:
-    """Return the judge for ``facts.evidence``. ``earlier`` has the run's previous reads."""
+def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
+    """Return the judge for ``facts.evidence``. ``reads`` has all of the run's reads so far."""
     endpoints: dict[Destination, set[str]] = {}
     known: set[str] = set()
-    for read in (*earlier, facts):
+    for read in reads:
         known.update(target.endpoint for target in read.known_endpoints)
         for destination in read.destinations:
             if destination.has_rules and (port := read.port_of(destination)):

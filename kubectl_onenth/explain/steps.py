@@ -15,7 +15,7 @@ from agent.text import abbreviate_list, truncate, unique
 from kubectl_onenth.explain import probe
 from kubectl_onenth.explain.checks import dns, listeners, pods, probes, rules, service
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
-from kubectl_onenth.explain.compare import lasting_differences, repeated_evidence
+from kubectl_onenth.explain.compare import repeated_evidence, without_passing_differences
 from kubectl_onenth.explain.matrix import make_judge
 from kubectl_onenth.explain.read import ObjectReader
 from kubectl_onenth.explain.report import ExplainReport, explain_report
@@ -23,7 +23,7 @@ from kubectl_onenth.reports.cluster_report import unchecked_nodes
 from kubectl_onenth.reports.responses import NoResponseCause
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator
 
     from kubectl_onenth.api.agent_runner import AgentRunner
     from kubectl_onenth.explain.evidence import Evidence
@@ -52,42 +52,49 @@ def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> Explai
         InspectionError: The cluster can't be read, or the request can't be checked, for example
             because the client pod doesn't exist.
     """
-    reader = ObjectReader(agent_runner, request)
-    facts = reader.read()
-    addresses: list[str] = []
-    if request.connect and facts.service and facts.service.external_name:
-        addresses = probe.resolve_external_name(agent_runner, facts)
-        facts = reader.read(addresses)
-
-    reads = [facts]
-    first = probe.first_round(agent_runner, facts)
-    if first.differences:
-        # A short-lived pod can be in the rules in both rounds, but in neither read around them.
-        reads.append(reader.read(addresses))
-        differences = lasting_differences(reads[-1], first.reports, first)
-        first = dataclasses.replace(first, differences=differences)
-    facts = dataclasses.replace(facts, evidence=first)
-    first = dataclasses.replace(first, cells=make_judge(facts, reads).cells(first.probes, ()))
-    facts = dataclasses.replace(facts, evidence=first)
-
+    diagnosis = _Diagnosis(agent_runner, request)
+    facts = diagnosis.first_look()
     if _needs_second_round(facts):
-        second = probe.second_round(agent_runner, facts)
-        facts = _after_both_rounds(reader.read(addresses), reads, first, second)
+        facts = diagnosis.second_look(facts)
     return explain_report(facts, run_checks(facts))
 
 
-def _after_both_rounds(
-    facts: Facts, earlier: Sequence[Facts], first: Evidence, second: Evidence
-) -> Facts:
-    """Add the lasting evidence to the ``facts`` that were read last."""
-    evidence = repeated_evidence(facts, first, second)
-    judge = make_judge(dataclasses.replace(facts, evidence=evidence), earlier)
-    cells = judge.cells(first.probes, second.probes)
-    attempts = [each for each in evidence.attempts if judge.stands(each.connection, cells)]
-    evidence = dataclasses.replace(evidence, cells=cells, attempts=attempts)
-    has_recovered = first.has_failures and not evidence.has_failures
-    evidence = dataclasses.replace(evidence, had_transient_failure=has_recovered)
-    return dataclasses.replace(facts, evidence=evidence)
+class _Diagnosis:
+    """Alternates between the objects and the nodes, and remembers each read of the objects."""
+
+    def __init__(self, agent_runner: AgentRunner, request: ExplainRequest) -> None:
+        self._agent_runner = agent_runner
+        self._reader = ObjectReader(agent_runner, request)
+        self._addresses: list[str] = []  # what an ExternalName resolves to
+        self._reads: list[Facts] = []
+
+    def first_look(self) -> Facts:
+        """Return the objects, with the evidence of one round."""
+        facts = self._read()
+        if facts.connect and facts.service and facts.service.external_name:
+            self._addresses = probe.resolve_external_name(self._agent_runner, facts)
+            facts = self._read()
+
+        evidence = probe.first_round(self._agent_runner, facts)
+        if evidence.differences:
+            # A short-lived pod can be in the rules in both rounds, but in neither read around them.
+            evidence = without_passing_differences(self._read(), evidence)
+        return self._judged(facts, evidence)
+
+    def second_look(self, earlier: Facts) -> Facts:
+        """Repeat what failed, and return the latest objects with the evidence that has lasted."""
+        second = probe.second_round(self._agent_runner, earlier)
+        facts = self._read()
+        return self._judged(facts, repeated_evidence(facts, earlier.evidence, second))
+
+    def _read(self) -> Facts:
+        self._reads.append(self._reader.read(self._addresses))
+        return self._reads[-1]
+
+    def _judged(self, facts: Facts, evidence: Evidence) -> Facts:
+        """Return the facts with the evidence, and with the judge's verdicts on it."""
+        judge = make_judge(dataclasses.replace(facts, evidence=evidence), self._reads)
+        return dataclasses.replace(facts, evidence=evidence.judged_by(judge))
 
 
 def _needs_second_round(facts: Facts) -> bool:
