@@ -1,6 +1,6 @@
 """``onenth verify --connect``: probe a few Services and node ports, to find a host firewall.
 
-This is rule 10 of docs/contributing/probe-matrix.md.
+It uses the same clients and the same judge as ``explain``, and adds probes from other nodes.
 """
 
 from __future__ import annotations

@@ -191,7 +191,7 @@ class NodeMatrix:
         return any(contains(cidr, ip) for cidr in self._config.cluster_cidr)
 
     def _sample_pod(self, family: Family) -> str:
-        """Rule 1: return the IP of a local pod, preferably not an endpoint, or "" if there is none.
+        """Return the IP of a local pod, preferably not an endpoint, or "" if there is none.
 
         Other containers are attached like pods, so the IP must be in ``clusterCIDR`` or the rules.
         """

@@ -1,6 +1,6 @@
 """Give the planner and the judge in ``agent.diagnostics.probe`` what the API objects say.
 
-The rule numbers are those of docs/contributing/probe-matrix.md.
+That package's docstring says which probes are sent, and what their results mean.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Matrix(NamedTuple):
 
 
 def plan_matrix(facts: Facts) -> Matrix:
-    """Rules 1, 2 and 8: plan the probes and connections. Without ``--connect``, there are none."""
+    """Plan the probes and connections. Without ``--connect``, there are none."""
     if not facts.connect:
         return Matrix({}, {}, {})
     named = facts.client.sources
@@ -80,7 +80,7 @@ def plan_matrix(facts: Facts) -> Matrix:
 
 
 def sample_nodes(facts: Facts) -> dict[str, PodObject | None]:
-    """Rule 1: map a few client nodes to their sample pods, preferring nodes that have one."""
+    """Map a few client nodes to their sample pods, preferring nodes that have one."""
     namespaces = unique(port.service.namespace for port in facts.ports if not facts.client.origin)
     pods = (pod for namespace in namespaces for pod in facts.pods.in_namespace(namespace))
     ready = (p for p in pods if not (p.spec.host_network or p.has_terminated or why_not_ready(p)))
@@ -108,7 +108,7 @@ def _spread(names: Sequence[str]) -> list[str]:
 
 
 def _sample_endpoints(ports: Iterable[CheckedPort], limit: int) -> list[ServiceEndpoint]:
-    """Rule 2: take endpoints from each port in turn and, within a port, from each node in turn."""
+    """Take endpoints from each port in turn and, within a port, from each node in turn."""
     by_node = (group_by(filter(can_be_tried, port.endpoints), lambda e: e.node) for port in ports)
     return plan.take_in_turn((plan.take_in_turn(each.values(), limit) for each in by_node), limit)
 
@@ -136,7 +136,7 @@ def _choices(
 
 
 def _connecting_node(facts: Facts, endpoint: ServiceEndpoint, fallback: str) -> str:
-    """Rule 8: return the endpoint's own node, or ``fallback`` if probes may not reach it."""
+    """Return the endpoint's own node, or ``fallback`` if probes may not reach it."""
     node = facts.nodes.get(endpoint.node)
     if node and not node.is_unsupported:
         return node.name
@@ -178,7 +178,7 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
 
 
 def _hidden_cause(facts: Facts, result: ProbeResult) -> str:
-    """Rule 7: return why a probe that no rule stopped may have failed although clients don't."""
+    """Return why a probe that no rule stopped may have failed although clients don't."""
     source, endpoint = result.path.source, facts.endpoint_of(result)
     is_down = any(attempt.endpoint == endpoint for attempt in facts.evidence.failed_attempts)
     if endpoint and _is_far(endpoint) and not is_down:

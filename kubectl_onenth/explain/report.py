@@ -210,7 +210,7 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
 
 
 def _matrix_result(facts: Facts, *, with_nodes: bool) -> str:
-    """Rule 9: sum up a matrix in which no cell failed, and say what it left out."""
+    """Sum up a matrix in which no cell failed, and say what it left out."""
     cells, destinations = facts.evidence.cells, facts.destinations
     own = [cell for cell in cells if not facts.is_for_dns(cell.path.destination)]
     if not own:

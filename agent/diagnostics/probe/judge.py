@@ -1,8 +1,8 @@
 """Decide whether each cell of the matrix passes, fails or is unknown. Nothing passes by default.
 
-The rule numbers are those of docs/contributing/probe-matrix.md. Start with ``Judge.cells``, which
-gives the verdicts. Before it, ``follow`` combines what the nodes saw of each probe into one result.
-After it, ``summary`` and ``success`` word the first line.
+The package's docstring defines the three verdicts. Start with ``Judge.cells``, which gives them.
+Before it, ``follow`` combines what the nodes saw of each probe into one result. After it,
+``summary`` and ``success`` word the first line.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Cell(ProbeResult, frozen=True):
 
     @property
     def needs_repeat(self) -> bool:
-        """Rule 4: whether the probe failed, or left its node without being seen at an endpoint."""
+        """Whether the probe failed, or left its node without being seen at an endpoint."""
         fate, destination = self.fate, self.path.destination
         # Another node's node port is translated over there.
         is_untranslated = destination.has_rules and fate.endpoint == destination.target.endpoint
@@ -127,7 +127,7 @@ def _last_seen(
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Judge:
-    """Applies rules 4 to 8.
+    """Turns the results of one or two rounds into verdicts.
 
     Attributes:
         named: The client that the user named, once for each of its IPs. Empty if there is none.
@@ -147,7 +147,7 @@ class Judge:
         """Return the verdict on each cell, given the results of both rounds."""
         earlier = {(each.node, each.path): self._check_dnat(each) for each in first}
         later = {(each.node, each.path): self._check_dnat(each) for each in repeats}
-        results = earlier | later  # rule 4: the repeat stands
+        results = earlier | later  # the repeat stands
 
         # Whether a result proves anything can depend on which other paths pass.
         passing = [each for each in results.values() if not self._missing_evidence(each)]
@@ -158,20 +158,20 @@ class Judge:
         cells = []
         for key, result in results.items():
             before = earlier[key]
-            if not result.fate.has_failed:  # rule 5
+            if not result.fate.has_failed:
                 verdict = Verdict.PASS
                 doubt = self._missing_evidence(result) or self._other_failure(before, reached)
-            elif key in later and self._missing_evidence(before):  # rule 6: neither round passed
+            elif key in later and self._missing_evidence(before):  # neither round passed
                 verdict = Verdict.FAIL
                 doubt = self._removal(result, working_ports) or self._doubt(result, masqueraded)
             else:
                 verdict, doubt = Verdict.UNKNOWN, "that was seen only once"
-            verdict = Verdict.UNKNOWN if doubt else verdict  # rule 7
+            verdict = Verdict.UNKNOWN if doubt else verdict
             cells.append(Cell(result.node, result.path, result.fate, result.place, verdict, doubt))
         return cells
 
     def stands(self, connection: Connection, cells: Iterable[Cell]) -> bool:
-        """Rule 8: return whether a plain connection's result says anything about its endpoint.
+        """Return whether a plain connection's result says anything about its endpoint.
 
         A failure doesn't if the endpoint accepted a probe, or a node is seen to be in the way.
         """
@@ -184,7 +184,7 @@ class Judge:
         return not is_overruled and target.endpoint not in self.leaving
 
     def _check_dnat(self, result: ProbeResult) -> ProbeResult:
-        """Rule 6: turn a DNAT to anything but an endpoint into a failure, whatever came of it."""
+        """Turn a DNAT to anything but an endpoint into a failure, whatever came of it."""
         fate = result.fate
         if not fate.translated_by or self._is_at_endpoint(result):
             return result
@@ -196,7 +196,7 @@ class Judge:
         return endpoints is None or result.fate.endpoint in endpoints
 
     def _missing_evidence(self, result: ProbeResult) -> str:
-        """Rule 5: return what a probe is missing to pass, or "" if nothing."""
+        """Return what a probe is missing to pass, or "" if nothing."""
         if result.fate.outcome not in {Outcome.ACCEPTED, Outcome.DELIVERED}:
             return "no node saw it arrive"
         is_off_aim = result.path.aim not in {"", result.fate.endpoint}
@@ -208,7 +208,7 @@ class Judge:
     def _other_failure(
         self, first: ProbeResult, reached: Collection[tuple[str, Source, str]]
     ) -> str:
-        """Rule 7: return a doubt if a repeat only passed because it got another endpoint.
+        """Return a doubt if a repeat only passed because it got another endpoint.
 
         ``reached`` has the node, the client and the endpoint of each probe that passed.
         """
@@ -219,7 +219,7 @@ class Judge:
         return ""
 
     def _removal(self, result: ProbeResult, working_ports: Collection[str]) -> str:
-        """Rule 7: return a doubt if either end of a failed path is being removed."""
+        """Return a doubt if either end of a failed path is being removed."""
         if result.path.destination.service not in working_ports:
             return ""  # a rollout is no excuse if nothing reaches the Service's port
         if result.fate.endpoint in self.leaving:
@@ -227,7 +227,7 @@ class Judge:
         return "that pod is being removed" if result.path.source.ip in self.leaving else ""
 
     def _doubt(self, result: ProbeResult, masqueraded: Collection[Destination]) -> str:
-        """Rule 7: return why a repeated failure doesn't show that real clients fail, or "".
+        """Return why a repeated failure doesn't show that real clients fail, or "".
 
         ``masqueraded`` has the addresses whose rules were seen to masquerade a pod.
         """
@@ -268,7 +268,7 @@ def _masquerades_pod(result: ProbeResult) -> bool:
 
 
 def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
-    """Rule 9: return "11 of 13 paths pass; not known: ...", or "" if every cell passed.
+    """Return "11 of 13 paths pass; not known: ...", or "" if every cell passed.
 
     The phrase quotes the most worrying unknown cell. ``describe`` returns a client's name.
     """
@@ -285,7 +285,7 @@ def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
 
 
 def success(destinations: Iterable[Destination]) -> str:
-    """Rules 5 and 9: return what it shows if every path to these addresses passed."""
+    """Return what it shows if every path to these addresses passed."""
     protocols = {d.protocol for d in destinations if d.kind is not DestinationKind.HEALTH_CHECK}
     if "udp" not in protocols:
         return "connections pass"

@@ -1,8 +1,8 @@
 """Plan the *matrix* of paths that ``--connect`` probes, for the plugin and the node's commands.
 
 A *row* is a client on a node. A *column* is an address of the Service, or one of its endpoints.
-Each *cell* gets one probe. This module implements rules 1 to 4 of
-docs/contributing/probe-matrix.md, and ``judge.py`` decides what the results mean.
+Each *cell* gets one probe. The package's docstring gives the reasons for this plan, and
+``judge.py`` decides what the results mean.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_PROBES = 48
 def address_paths(
     destinations: Sequence[Destination], named: Collection[Source], pod_ips: Collection[str]
 ) -> list[Path]:
-    """Rules 1 and 2: return the paths from each of a node's clients to each address.
+    """Return the paths from each of a node's clients to each address.
 
     Args:
         destinations: The addresses.
@@ -59,7 +59,7 @@ def aimed_paths(
     sample: Mapping[ConnectTarget, bool],
     named: Collection[Source],
 ) -> list[Path]:
-    """Rules 2 and 3: return a path from each client to each sampled endpoint that it may get.
+    """Return a path from each client to each sampled endpoint that it may get.
 
     Args:
         addresses: The node's ``address_paths``. A client's probe for an endpoint is sent to its
@@ -100,7 +100,7 @@ class Run:
         self._sequences = itertools.cycle(range(self.number, self.number + (1 << 16), 2))
 
     def probes(self, paths: Iterable[Path]) -> tuple[Probe, ...]:
-        """Rule 4: return one probe for each of a node's paths, up to ``MAX_PROBES``.
+        """Return one probe for each of a node's paths, up to ``MAX_PROBES``.
 
         SCTP can't be probed. If there are too many paths, addresses and endpoints share the limit.
         """

@@ -1,7 +1,8 @@
 """Word the failures of ``explain --connect``, and name the NetworkPolicies that may matter.
 
-This is rule 9 of docs/contributing/probe-matrix.md. If no node saw a probe being stopped, the plain
-connection from the endpoint's *own node*, where it runs, tells a broken pod from a broken network.
+A failure is named after the rule or hop in its trace. If no node saw a probe being stopped, the
+plain connection from the endpoint's *own node*, where it runs, tells a broken pod from a broken
+network.
 """
 
 from __future__ import annotations

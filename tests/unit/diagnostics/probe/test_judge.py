@@ -1,4 +1,4 @@
-"""Test the judge against rules 4 to 9 of docs/contributing/probe-matrix.md.
+"""Test when a cell of the matrix passes, fails or is unknown, and how the verdicts are summed up.
 
 Node ``a`` sends the probes. The endpoints are ``NEAR``, on that node, and ``FAR``, on ``b``.
 """

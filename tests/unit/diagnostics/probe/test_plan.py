@@ -1,4 +1,4 @@
-"""Test the planner against rules 1 to 4 of docs/contributing/probe-matrix.md."""
+"""Test which clients and destinations the matrix has, and how its probes are aimed and limited."""
 
 from __future__ import annotations
 
