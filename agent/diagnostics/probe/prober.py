@@ -6,20 +6,18 @@ import contextlib
 import math
 import secrets
 import time
-from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
-from agent.diagnostics.probe import packets
+from agent.diagnostics.probe.exchange import Journeys, Packet
 from agent.diagnostics.probe.fate import FateReader
-from agent.diagnostics.probe.model import RUN_MASK, Fate, Origin, Outcome, Probe, ProbeReport
+from agent.diagnostics.probe.model import Fate, Origin, Outcome, Probe, ProbeReport
 from agent.diagnostics.probe.send import find_ingress, injector, local_sender
 from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
-from agent.diagnostics.probe.trace import DROP, TraceSocket
+from agent.diagnostics.probe.trace import TraceSocket
 from agent.errors import KernelError, RestoreError
-from agent.failover.packets import SYN
 from agent.linux.nft.runner import NftRunner
 from agent.linux.pod_links import pod_interfaces
 from agent.linux.routes import egress_interfaces, source_ip_for
@@ -29,18 +27,14 @@ from agent.proxy.state.model import TRACE_TABLE
 from agent.text import unique
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable
 
     from agent.diagnostics.probe.model import Batch
     from agent.diagnostics.probe.send import Send
-    from agent.diagnostics.probe.trace import Event
     from agent.diagnostics.target import Destination
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.config.settings import Config
 
-#: How long to wait for replies.
-_REPLY_SECONDS = 1.5
-_POLL_SECONDS = 0.05
 #: How long to keep listening after other nodes are due to send, in case they start late.
 _LISTEN_SECONDS = 3.5
 #: How long the first round's probes wait, if other nodes are about to listen for them.
@@ -51,71 +45,6 @@ _MARGIN_SECONDS = 0.5
 _SLACK_SECONDS = 20
 #: Source ports above Linux's ephemeral range don't collide with the client's own connections.
 _SOURCE_PORTS = range(61000, 65536)
-#: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
-_MAX_JOURNEYS = 2000
-_MAX_EVENTS = 500
-_LOOPBACK = 1  # its interface index
-
-
-class _Packet(NamedTuple):
-    """A probe with the source address that it is sent from, and the function that sends it."""
-
-    probe: Probe
-    ip: str
-    port: int
-    send: Send
-
-    def transmit(self, flags: int = SYN, offset: int = 0) -> None:
-        target = self.probe.path.destination
-        addresses = (self.ip, self.port), (target.address, target.port)
-        self.send(packets.build(*addresses, target.protocol, self.probe.sequence + offset, flags))
-
-
-class _Journeys:
-    """A run's trace events, grouped by packet."""
-
-    def __init__(self, run: int) -> None:
-        self._run = run
-        self.requests: dict[int, list[Event]] = defaultdict(list)
-        self.replies: dict[int, list[Event]] = defaultdict(list)
-        self.tunnels: dict[packets.Headers, list[Event]] = defaultdict(list)
-        #: The sequence numbers of the probes that nothing more can happen to.
-        self.finished: set[int | None] = set()
-
-    def add(self, event: Event) -> None:
-        headers = event.headers
-        if len(self.requests) + len(self.replies) + len(self.tunnels) > _MAX_JOURNEYS:
-            return
-        if headers.sequence is None:
-            journey = self.tunnels[headers]
-        elif headers.sequence & RUN_MASK == self._run:
-            journey = (self.replies if headers.is_reply else self.requests)[headers.sequence]
-        else:
-            return
-        # Bridge and egress chains come after the last checkpoint, and only matter if they drop.
-        is_late_drop = event.family in {"bridge", "netdev"} and event.verdict == DROP
-        if is_late_drop or not (journey and _is_final(journey[-1])):
-            journey.append(event)
-            del journey[:-_MAX_EVENTS]
-
-        expects_reply = headers.flags and not headers.is_reply
-        if event.verdict == DROP or (_is_final(event) and not expects_reply):
-            self.finished.add(headers.sequence)
-
-    def collect(self, trace: TraceSocket, seconds: float, until: set[int] | None = None) -> None:
-        """Add events for ``seconds``, or only until the probes in ``until`` have finished."""
-        deadline = time.monotonic() + seconds
-        while True:
-            for event in trace.read(max(0, min(_POLL_SECONDS, deadline - time.monotonic()))):
-                self.add(event)
-            if time.monotonic() >= deadline or (until is not None and until <= self.finished):
-                return
-
-
-def _is_final(event: Event) -> bool:
-    """Return whether a packet's journey ends here. Later events belong to another packet."""
-    has_left = event.chain == "input" or (event.chain == "postrouting" and event.oif != _LOOPBACK)
-    return event.verdict == DROP or (event.table == TRACE_TABLE and has_left)
 
 
 def send_probes(runner: Runner, config: Config, batch: Batch, delay: float | None) -> ProbeReport:
@@ -147,7 +76,7 @@ class _Prober:
         self._batch = batch
         self._stack = stack
         self._own_ips = {address.ip for address in list_node_addresses()}
-        self._journeys = _Journeys(batch.run)
+        self._journeys = Journeys(batch.run)
         self._senders: dict[tuple[Origin, str], Send | None] = {}
         self._fates: dict[int, Fate] = {}
         self._skipped: list[str] = []
@@ -171,7 +100,7 @@ class _Prober:
         opened_at = time.time()
         journeys.collect(trace, send_time - time.monotonic())
         sent_at = time.time()
-        self._exchange(trace, prepared)
+        journeys.exchange(trace, prepared)
         listened = None
         if batch.listen:
             seconds = send_time + _LISTEN_SECONDS - time.monotonic()
@@ -199,7 +128,7 @@ class _Prober:
         is_own = destination.address in self._own_ips or is_loopback(destination.address)
         return destination.has_rules and (is_own or not destination.is_on_node)
 
-    def _prepare(self, probe: Probe, port: int) -> _Packet | None:
+    def _prepare(self, probe: Probe, port: int) -> Packet | None:
         """Choose a probe's source IP and how to send it, or return None if it can't be sent."""
         path, origin = probe.path, probe.path.source.origin
         destination = path.destination.address
@@ -217,7 +146,7 @@ class _Prober:
         if key not in self._senders:
             self._senders[key] = self._open_sender(origin, ip, destination)
         send = self._senders[key]
-        return _Packet(probe, ip, port, send) if send else None
+        return Packet(probe, ip, port, send) if send else None
 
     def _open_sender(self, origin: Origin, ip: str, destination: str) -> Send | None:
         if origin is Origin.NODE:
@@ -230,8 +159,8 @@ class _Prober:
             return None
 
     def _write_table(
-        self, families: Collection[Family], prepared: list[_Packet], seconds: int
-    ) -> list[_Packet]:
+        self, families: Collection[Family], prepared: list[Packet], seconds: int
+    ) -> list[Packet]:
         """Turn on tracing and aiming, and return the packets that can then be sent."""
         settings = self._config.iptables  # these two also apply in nftables mode
         tracing = aiming = ""
@@ -256,23 +185,6 @@ class _Prober:
             self._skipped.append(f"No probes were aimed at endpoints: {error}.")
             return [packet for packet in prepared if not packet.probe.path.aim]
         return prepared
-
-    def _exchange(self, trace: TraceSocket, prepared: Sequence[_Packet]) -> None:
-        """Send the probes, and trace them until all have had a reply or been dropped."""
-        journeys = self._journeys
-        for packet in prepared:
-            packet.transmit()
-            journeys.collect(trace, 0)  # keep the socket's buffer from overflowing
-        sequences = {packet.probe.sequence for packet in prepared}
-        journeys.collect(trace, _REPLY_SECONDS, until=sequences)
-
-        # A real client resets an unexpected SYN-ACK. Do the same for forged ones, so that the
-        # server doesn't keep a half-open connection.
-        for packet in prepared:
-            reply = journeys.replies[packet.probe.sequence]
-            is_half_open = reply and reply[0].headers.flags & SYN
-            if is_half_open and packet.probe.path.source.origin is Origin.OUTSIDE:
-                packet.transmit(packets.RST, offset=1)
 
 
 def _inside(family: Family, outside_ips: Iterable[str]) -> set[str]:

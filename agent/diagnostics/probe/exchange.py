@@ -1,0 +1,107 @@
+"""Send probes, and sort the trace events that follow into one journey for each packet."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent.diagnostics.probe import packets
+from agent.diagnostics.probe.model import RUN_MASK, Origin
+from agent.diagnostics.probe.trace import DROP
+from agent.failover.packets import SYN
+from agent.proxy.state.model import TRACE_TABLE
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from agent.diagnostics.probe.model import Probe
+    from agent.diagnostics.probe.send import Send
+    from agent.diagnostics.probe.trace import Event, TraceSocket
+
+#: How long to wait for replies.
+_REPLY_SECONDS = 1.5
+_POLL_SECONDS = 0.05
+#: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
+_MAX_JOURNEYS = 2000
+_MAX_EVENTS = 500
+_LOOPBACK = 1  # its interface index
+
+
+class Packet(NamedTuple):
+    """A probe with the source address that it is sent from, and the function that sends it."""
+
+    probe: Probe
+    ip: str
+    port: int
+    send: Send
+
+    def transmit(self, flags: int = SYN, offset: int = 0) -> None:
+        """Send the probe, or another TCP packet whose sequence number is ``offset`` higher."""
+        target = self.probe.path.destination
+        addresses = (self.ip, self.port), (target.address, target.port)
+        self.send(packets.build(*addresses, target.protocol, self.probe.sequence + offset, flags))
+
+
+class Journeys:
+    """A run's trace events, grouped by packet."""
+
+    def __init__(self, run: int) -> None:
+        self._run = run
+        self.requests: dict[int, list[Event]] = defaultdict(list)
+        self.replies: dict[int, list[Event]] = defaultdict(list)
+        self.tunnels: dict[packets.Headers, list[Event]] = defaultdict(list)
+        #: The sequence numbers of the probes that nothing more can happen to.
+        self.finished: set[int | None] = set()
+
+    def add(self, event: Event) -> None:
+        """Append an event to its packet's journey, unless it belongs to another run."""
+        headers = event.headers
+        if len(self.requests) + len(self.replies) + len(self.tunnels) > _MAX_JOURNEYS:
+            return
+        if headers.sequence is None:
+            journey = self.tunnels[headers]
+        elif headers.sequence & RUN_MASK == self._run:
+            journey = (self.replies if headers.is_reply else self.requests)[headers.sequence]
+        else:
+            return
+        # Bridge and egress chains come after the last checkpoint, and only matter if they drop.
+        is_late_drop = event.family in {"bridge", "netdev"} and event.verdict == DROP
+        if is_late_drop or not (journey and _is_final(journey[-1])):
+            journey.append(event)
+            del journey[:-_MAX_EVENTS]
+
+        expects_reply = headers.flags and not headers.is_reply
+        if event.verdict == DROP or (_is_final(event) and not expects_reply):
+            self.finished.add(headers.sequence)
+
+    def collect(self, trace: TraceSocket, seconds: float, until: set[int] | None = None) -> None:
+        """Add events for ``seconds``, or only until the probes in ``until`` have finished."""
+        deadline = time.monotonic() + seconds
+        while True:
+            for event in trace.read(max(0, min(_POLL_SECONDS, deadline - time.monotonic()))):
+                self.add(event)
+            if time.monotonic() >= deadline or (until is not None and until <= self.finished):
+                return
+
+    def exchange(self, trace: TraceSocket, prepared: Sequence[Packet]) -> None:
+        """Send the probes, and trace them until all have had a reply or been dropped."""
+        for packet in prepared:
+            packet.transmit()
+            self.collect(trace, 0)  # keep the socket's buffer from overflowing
+        sequences = {packet.probe.sequence for packet in prepared}
+        self.collect(trace, _REPLY_SECONDS, until=sequences)
+
+        # A real client resets an unexpected SYN-ACK. Do the same for forged ones, so that the
+        # server doesn't keep a half-open connection.
+        for packet in prepared:
+            reply = self.replies[packet.probe.sequence]
+            is_half_open = reply and reply[0].headers.flags & SYN
+            if is_half_open and packet.probe.path.source.origin is Origin.OUTSIDE:
+                packet.transmit(packets.RST, offset=1)
+
+
+def _is_final(event: Event) -> bool:
+    """Return whether a packet's journey ends here. Later events belong to another packet."""
+    has_left = event.chain == "input" or (event.chain == "postrouting" and event.oif != _LOOPBACK)
+    return event.verdict == DROP or (event.table == TRACE_TABLE and has_left)
