@@ -11,6 +11,7 @@ import msgspec
 
 from agent.addresses import Family, parse_ip
 from agent.cli.common import (
+    EXIT_CANNOT_INSPECT,
     EXIT_FINDINGS,
     EXIT_OK,
     EXIT_USAGE,
@@ -41,11 +42,13 @@ if TYPE_CHECKING:
     from agent.proxy.config.loader import LoadedConfig
 
 _ONLY_RULES = "Nothing was sent. Add --connect to see what happens to real packets."
-_NOT_CHECKED = "Not checked: DNS, the MTU, rules inside pods, and responses to requests."
+_NOT_CHECKED = "Not checked: DNS, rules inside pods, responses, and the MTU for UDP."
 
 
 def as_text(explanation: Explanation) -> Iterator[str]:
     """Yield the text output. Everything but the rules and ignored IPs is wrapped to 80 columns."""
+    if explanation.why_untested:
+        yield from (f"No path could be tested: {explanation.why_untested}.", "")
     if explanation.ignored:
         yield from (*explanation.ignored, "")
     for port in explanation.ports:
@@ -179,7 +182,7 @@ def explain(
     never reads the Kubernetes API.
 
     The exit status is 1 if some or all connections fail or the target has no rules, and 2 if the
-    rules cannot be read. Otherwise it is 0, even if the result is inconclusive.
+    rules cannot be read or no path could be tested. Otherwise it is 0, even if it is inconclusive.
 
     \b
     Example: onenth explain svc/web -n shop
@@ -200,6 +203,8 @@ def explain(
         ]
         raise Failure("\n".join(lines).lstrip(), EXIT_FINDINGS) from error
 
-    result = {"ok": not explanation.has_fault, **msgspec.to_builtins(explanation)}
+    status = EXIT_CANNOT_INSPECT if explanation.why_untested else EXIT_OK
+    status = EXIT_FINDINGS if explanation.has_fault else status
+    result = {"ok": status == EXIT_OK, **msgspec.to_builtins(explanation)}
     print_result(output, result, as_text(explanation))
-    sys.exit(EXIT_FINDINGS if explanation.has_fault else EXIT_OK)
+    sys.exit(status)

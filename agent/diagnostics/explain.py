@@ -17,7 +17,7 @@ from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.inspection import add_rules, inspect_node
 from agent.diagnostics.node_matrix import NodeMatrix, Traffic, destination_of, local_pods
 from agent.diagnostics.node_report import NodeReport, NodeRequest
-from agent.diagnostics.probe import plan
+from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.model import Origin, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
@@ -84,6 +84,11 @@ class Explanation(msgspec.Struct, frozen=True):
         if any(not finding.example_route for finding in self.findings):
             return True
         return bool(self.traffic and self.traffic.has_fault)
+
+    @property
+    def why_untested(self) -> str:
+        """Why ``--connect`` could test no path, unless there is a fault to report instead."""
+        return judge.why_untested(self.traffic.cells) if self.traffic and not self.has_fault else ""
 
 
 def explain_target(

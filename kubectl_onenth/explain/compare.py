@@ -16,13 +16,14 @@ from agent.text import truncate
 from kubectl_onenth.explain.evidence import Difference, Evidence
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from agent.diagnostics.node_report import NodeReport
     from agent.diagnostics.programmed import ProgrammedDestination
     from agent.diagnostics.target import ConnectTarget, Destination
     from kubectl_onenth.explain.facts import Facts
     from kubectl_onenth.objects.nodes import ClusterNode
+    from kubectl_onenth.objects.service_facts import ServiceEndpoint
 
 NO_RULES = "no rule matches this address and port"
 DELETED = "the rules of a deleted Service or port remain"
@@ -111,6 +112,14 @@ def _difference(
 def ejected_ips(report: NodeReport, cluster_ips: Sequence[str]) -> set[str]:
     """Return the endpoint IPs that a node has ejected from the Service with these cluster IPs."""
     return {ip for cluster_ip in cluster_ips for ip in report.ejected.get(cluster_ip, ())}
+
+
+def ejections(facts: Facts) -> Iterator[tuple[str, ServiceEndpoint]]:
+    """Yield each node's name with each of the ``known_endpoints`` that it has ejected."""
+    for name, report in facts.evidence.reports.items():
+        for port in facts.all_ports:
+            if ips := ejected_ips(report, port.service.cluster_ips):
+                yield from ((name, each) for each in port.endpoints if each.ip in ips)
 
 
 def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Evidence:

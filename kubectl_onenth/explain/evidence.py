@@ -127,12 +127,14 @@ class Evidence:
         return bool(self.first_round and self.first_round.has_failures) and not self.has_failures
 
     def judged_by(self, judge: Judge) -> Evidence:
-        """Add the ``cells``. After two rounds, also drop the attempts that they overrule."""
+        """Add the ``cells``. After two rounds, also drop the failures that no client meets."""
         if self.first_round is None:
             return dataclasses.replace(self, cells=judge.cells(self.probes, ()))
         cells = judge.cells(self.first_round.probes, self.probes)
         attempts = [each for each in self.attempts if judge.stands(each.connection, cells)]
-        return dataclasses.replace(self, cells=cells, attempts=attempts)
+        ejected = {endpoint for _, endpoint in judge.ejected}
+        answers = [each for each in self.answers if each.dns or each.target.endpoint not in ejected]
+        return dataclasses.replace(self, cells=cells, attempts=attempts, answers=answers)
 
     def refusals(self, endpoints: Iterable[ServiceEndpoint]) -> list[Attempt]:
         """Return the attempts that prove that one of ``endpoints`` has no listener."""

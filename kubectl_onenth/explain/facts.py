@@ -101,6 +101,7 @@ class Facts:
             that match its selector.
         dns: None unless the user named an existing Service.
         caveats: Sentences that say what was assumed, skipped or couldn't be read.
+        first_endpoints: What ``endpoints`` returned when the objects were first read.
     """
 
     target: ExplainTarget
@@ -117,6 +118,7 @@ class Facts:
     other_namespaces: Sequence[str]
     dns: DnsFacts | None
     caveats: Sequence[str]
+    first_endpoints: Sequence[ServiceEndpoint] = ()
     evidence: Evidence = dataclasses.field(default_factory=Evidence)
 
     @property
@@ -138,7 +140,7 @@ class Facts:
     def port_of(self, destination: Destination) -> CheckedPort | None:
         """Return the Service port that owns a destination, if any."""
         key = destination.service, destination.family
-        return next((port for port in self._all_ports if (port.name, port.family) == key), None)
+        return next((port for port in self.all_ports if (port.name, port.family) == key), None)
 
     def translating_nodes(self, destination: Destination) -> Sequence[ClusterNode]:
         """Return the nodes whose rules handle a destination: the client nodes, or its owner."""
@@ -181,7 +183,7 @@ class Facts:
     @functools.cached_property
     def known_endpoints(self) -> dict[ConnectTarget, ServiceEndpoint]:
         """The endpoints of the target and of the DNS Service, by address and protocol."""
-        return {each.target: each for port in self._all_ports for each in port.endpoints}
+        return {each.target: each for port in self.all_ports for each in port.endpoints}
 
     def endpoint_of(self, result: ProbeResult) -> ServiceEndpoint | None:
         """Return the endpoint that a probe went to, or None if it isn't one of the current ones."""
@@ -238,7 +240,8 @@ class Facts:
         ]
 
     @property
-    def _all_ports(self) -> list[CheckedPort]:
+    def all_ports(self) -> list[CheckedPort]:
+        """The target's ports, and the DNS Service's."""
         return [*self.ports, *([self.dns.port] if self.dns and self.dns.port else [])]
 
 

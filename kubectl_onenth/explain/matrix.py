@@ -13,6 +13,7 @@ from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Judge
 from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin, Outcome
 from agent.text import group_by, unique
+from kubectl_onenth.explain.compare import ejections, rule_for
 from kubectl_onenth.explain.evidence import can_be_tried
 from kubectl_onenth.objects.network_policies import policy_list
 from kubectl_onenth.objects.readiness import why_not_ready
@@ -152,12 +153,17 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
     """Return the judge for ``facts.evidence``. ``reads`` has all of the run's reads so far."""
     endpoints: dict[Destination, set[str]] = {}
     known: set[str] = set()
+    reports = facts.evidence.reports.values()
     for read in reads:
         known.update(target.endpoint for target in read.known_endpoints)
         for destination in read.destinations:
             if destination.has_rules and (port := read.port_of(destination)):
                 listed = port.service.all_endpoints(destination)
-                endpoints.setdefault(destination, set()).update(listed)
+                # An endpoint can come and go between two reads. Rules that keep one for longer are
+                # reported as out of date.
+                rules = filter(None, (rule_for(report, destination) for report in reports))
+                seen = (rule.endpoints | rule.local_endpoints for rule in rules)
+                endpoints.setdefault(destination, set()).update(listed, *seen)
             elif read.service and read.service.is_headless:
                 endpoints[destination] = {destination.target.endpoint}
 
@@ -172,9 +178,13 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
         if pod is None or why_not_ready(pod):
             leaving.add(ip)
 
-    hidden_cause = functools.partial(_hidden_cause, facts)
-    named = facts.client.sources
-    return Judge(named=named, endpoints=endpoints, leaving=leaving, hidden_cause=hidden_cause)
+    return Judge(
+        named=facts.client.sources,
+        endpoints=endpoints,
+        leaving=leaving,
+        ejected={(node, endpoint.target.endpoint) for node, endpoint in ejections(facts)},
+        hidden_cause=functools.partial(_hidden_cause, facts),
+    )
 
 
 def _hidden_cause(facts: Facts, result: ProbeResult) -> str:

@@ -2,7 +2,7 @@
 
 The *verdict* is the one-line summary at the top. The most severe conclusion determines it:
 
-- A *fault* (a definite failure) or an inconclusive result is reported on its own.
+- A *fault* (a definite failure), an untested client or an inconclusive result stands alone.
 - A *note* (anything less severe) is followed by "otherwise connections pass", or the like.
 - With no conclusions, the verdict says what works, and on which nodes.
 
@@ -27,7 +27,13 @@ from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_f
 from kubectl_onenth.explain.checks.rules import describe_difference
 from kubectl_onenth.explain.compare import rule_for
 from kubectl_onenth.explain.matrix import MAX_SAMPLE_NODES
-from kubectl_onenth.reports.cluster_report import ClusterReport, assess, group_nodes, group_notes
+from kubectl_onenth.reports.cluster_report import (
+    ClusterReport,
+    OverallResult,
+    assess,
+    group_nodes,
+    group_notes,
+)
 from kubectl_onenth.reports.lines import (
     MAX_ITEMS,
     Line,
@@ -150,8 +156,13 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
     """Build the report. ``conclusions`` must be ordered by severity."""
     sections = [*_rule_sections(facts), _probe_section(facts), _connection_section(facts)]
     responses = facts.evidence.responses.items()
+    verdict = _verdict(facts, conclusions)
+    verdict, result, unchecked = assess(verdict, responses, has_faults=has_fault(conclusions))
+    is_untested = any(each.severity is Severity.UNTESTED for each in conclusions)
     return ExplainReport(
-        *assess(_verdict(facts, conclusions), responses, has_faults=has_fault(conclusions)),
+        verdict,
+        OverallResult.INCOMPLETE if is_untested else result,
+        unchecked,
         conclusions=conclusions,
         sections=[section for section in sections if section.groups],
         matrix=[_matrix_cell(facts, cell) for cell in facts.evidence.cells],
@@ -191,7 +202,7 @@ def _first_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
 def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
     evidence = facts.evidence
     nodes = list(evidence.reports)
-    if conclusions and (conclusions[0].severity is Severity.INCONCLUSIVE or not nodes):
+    if conclusions and (conclusions[0].severity is not Severity.NOTE or not nodes):
         return conclusions[0].text
     if not nodes:
         return "no node responded" if evidence.responses else "no connection was checked"
@@ -211,14 +222,14 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
 
 def _matrix_result(facts: Facts, *, with_nodes: bool) -> str:
     """Sum up a matrix in which no cell failed, and say what it left out."""
-    cells, destinations = facts.evidence.cells, facts.destinations
+    cells = [cell for cell in facts.evidence.cells if not cell.is_obsolete]
+    destinations = facts.destinations
     own = [cell for cell in cells if not facts.is_for_dns(cell.path.destination)]
-    if not own:
-        return "no path to it was probed"
-
     limits = []
-    endpoints = set(facts.endpoints())
-    if 0 < len(reached := endpoints.intersection(map(facts.endpoint_of, own))) < len(endpoints):
+    obsolete = (facts.endpoint_of(cell) for cell in facts.evidence.cells if cell.is_obsolete)
+    endpoints = set(facts.endpoints()).difference(obsolete)
+    reached = endpoints.intersection(map(facts.endpoint_of, own))
+    if (reached or endpoints.isdisjoint(facts.first_endpoints)) and len(reached) < len(endpoints):
         limits.append(f"only {len(reached)} of {len(endpoints):,} endpoints were probed")
     # A pod's connections are forwarded, so they meet other firewall rules than a node's own.
     is_for_pods = not (facts.client.origin or all(each.is_external for each in destinations))
@@ -360,7 +371,7 @@ def _next_step(facts: Facts) -> str:
 
 
 def _not_checked(facts: Facts) -> str:
-    subjects = ["responses to requests", "the MTU", "rules inside the client"]
+    subjects = ["responses to requests", "the MTU for UDP", "rules inside the client"]
     if any(destination.protocol == "tcp" for destination in facts.destinations):
         subjects.append("the rest of the handshake")
     if facts.client.origin is None:

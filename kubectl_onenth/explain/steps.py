@@ -33,14 +33,16 @@ if TYPE_CHECKING:
 #: must come before checks for their symptoms. Without a failure, the same goes for notes.
 CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     rules.check_ignored_addresses,
+    rules.check_ejections,
     service.check,
     pods.check,
+    pods.check_client,
     rules.check,
     listeners.check,
     probes.check,
     dns.check,
-    rules.remarks,
     probes.remarks,
+    pods.remarks,
     service.remarks,
 )
 
@@ -89,7 +91,7 @@ class _Diagnosis:
 
     def _read(self) -> Facts:
         self._reads.append(self._reader.read(self._addresses))
-        return self._reads[-1]
+        return dataclasses.replace(self._reads[-1], first_endpoints=self._reads[0].endpoints())
 
     def _judged(self, facts: Facts, evidence: Evidence) -> Facts:
         """Return the facts with the evidence, and with the judge's verdicts on it."""
@@ -112,7 +114,7 @@ def run_checks(facts: Facts) -> list[Conclusion]:
     """Return the conclusions of all checks, deduplicated and with the most severe first."""
     conclusions = [conclusion for check in CHECKS for conclusion in check(facts)]
     if not has_fault(conclusions):
-        conclusions = [*_stopped_agents(facts), *conclusions]
+        conclusions = [*_stopped_agents(facts), *conclusions, *probes.untested(facts, conclusions)]
     conclusions.sort(key=lambda conclusion: list(Severity).index(conclusion.severity))
     return _merge_duplicates(conclusions)
 

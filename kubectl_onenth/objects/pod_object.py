@@ -105,6 +105,12 @@ class _PodStatus(Struct, frozen=True):
     init_container_statuses: list[ContainerStatus] | None = None
 
 
+class _AttachedNetwork(Struct, frozen=True):
+    name: str = ""
+    default: bool = False  # whether this is the cluster's pod network
+    gateway: list[str] | None = None
+
+
 class PodObject(Struct, frozen=True):
     """The fields of a Pod that the plugin reads."""
 
@@ -168,6 +174,16 @@ class PodObject(Struct, frozen=True):
     def has_terminated(self) -> bool:
         """Whether the pod's containers have exited for good, so that it can't be an endpoint."""
         return self.status.phase in {"Succeeded", "Failed"}
+
+    @property
+    def default_route_network(self) -> str:
+        """The additional network to which Multus has moved the pod's default route, if any."""
+        status = (self.metadata.annotations or {}).get("k8s.v1.cni.cncf.io/network-status", "[]")
+        try:
+            networks = msgspec.json.decode(status, type=list[_AttachedNetwork])
+        except (msgspec.DecodeError, RecursionError):  # anyone who can edit the pod can write it
+            return ""
+        return next((each.name for each in networks if each.gateway and not each.default), "")
 
     def container(self, name: str) -> _Container | None:
         """Return the named container or sidecar, or None if there is none."""

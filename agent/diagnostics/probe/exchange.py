@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 #: How long to wait for replies.
 _REPLY_SECONDS = 1.5
+#: How long to wait for a pod to reset a SYN-ACK. A sandboxed pod does that in user space.
+_RESET_SECONDS = 0.5
 _POLL_SECONDS = 0.05
 #: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
 _MAX_JOURNEYS = 2000
@@ -35,12 +37,14 @@ class Packet(NamedTuple):
     ip: str
     port: int
     send: Send
+    size: int = 0  # the number of bytes to pad it to
 
     def transmit(self, flags: int = SYN, offset: int = 0) -> None:
         """Send the probe, or another TCP packet whose sequence number is ``offset`` higher."""
         target = self.probe.path.destination
         addresses = (self.ip, self.port), (target.address, target.port)
-        self.send(packets.build(*addresses, target.protocol, self.probe.sequence + offset, flags))
+        sequence, size = self.probe.sequence + offset, self.size if flags == SYN else 0
+        self.send(packets.build(*addresses, target.protocol, sequence, flags, size=size))
 
 
 class Journeys:
@@ -51,13 +55,17 @@ class Journeys:
         self.requests: dict[int, list[Event]] = defaultdict(list)
         self.replies: dict[int, list[Event]] = defaultdict(list)
         self.tunnels: dict[packets.Headers, list[Event]] = defaultdict(list)
-        #: The sequence numbers of the probes that nothing more can happen to.
+        #: The sequence numbers of the probes that nothing more can happen to, and of the RSTs with
+        #: which clients have answered SYN-ACKs. An RST's number is one higher than its probe's.
         self.finished: set[int | None] = set()
 
     def add(self, event: Event) -> None:
         """Append an event to its packet's journey, unless it belongs to another run."""
         headers = event.headers
         if len(self.requests) + len(self.replies) + len(self.tunnels) > _MAX_JOURNEYS:
+            return
+        if headers.flags == packets.RST:
+            self.finished.add(headers.sequence)
             return
         if headers.sequence is None:
             journey = self.tunnels[headers]
@@ -94,11 +102,15 @@ class Journeys:
 
         # A real client resets an unexpected SYN-ACK. Do the same for forged ones, so that the
         # server doesn't keep a half-open connection.
+        resets = set()
         for packet in prepared:
             reply = self.replies[packet.probe.sequence]
             is_half_open = reply and reply[0].headers.flags & SYN
             if is_half_open and packet.probe.path.source.origin is Origin.OUTSIDE:
                 packet.transmit(packets.RST, offset=1)
+            elif is_half_open and packet.probe.path.needs_pod_route:
+                resets.add(packet.probe.sequence + 1)
+        self.collect(trace, _RESET_SECONDS, until=resets)
 
 
 def _is_final(event: Event) -> bool:

@@ -12,6 +12,7 @@ import errno
 import functools
 import itertools
 import re
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ from agent.linux.listeners import has_listener
 from agent.linux.nftables_netlink import IPTABLES_TABLES
 from agent.linux.pod_links import pod_interfaces
 from agent.linux.pyroute2_query import query
+from agent.linux.route_table import list_routes
 from agent.linux.subprocess_runner import find
 from agent.linux.sysctl import read_int
 from agent.proxy.node_addresses import list_node_addresses
@@ -72,12 +74,14 @@ class _Rule(NamedTuple):
 class FateReader:
     """Interprets journeys. ``legacy_problem`` says why iptables-legacy wasn't traced, if so."""
 
-    def __init__(self, runner: Runner, legacy_problem: str) -> None:
+    def __init__(self, runner: Runner, legacy_problem: str, masquerade_bit: int) -> None:
+        self._masquerade_mark = 1 << masquerade_bit
         self._runner = runner
         self._legacy_problem = legacy_problem
         self._interfaces = interface_names()
         self._own_ips = {address.ip for address in list_node_addresses()}
         self._pod_interfaces = functools.cache(pod_interfaces)
+        self._routes = functools.cache(list_routes)
         self._output = functools.cache(self._run)
 
     def fate(
@@ -109,6 +113,29 @@ class FateReader:
             met_policy=any(map(_is_policy, request)),
         )
 
+    def without_reset(self, fate: Fate, request: Sequence[Event]) -> Fate:
+        """Qualify the fate of a pod's probe for a cluster IP, given that the pod sent no RST here.
+
+        A probe is injected behind the pod's own routes, but the RST with which the pod answers a
+        SYN-ACK has to take them. UDP has no such packet, so only the subnet can raise a doubt.
+        """
+        if fate.has_failed or fate.outcome is Outcome.UNSEEN:
+            return fate
+        sent, is_tcp = request[0], fate.outcome is Outcome.ACCEPTED
+        ips = ip_address(sent.headers.source), ip_address(sent.headers.destination)
+        for route in self._routes(Family.of(sent.headers.source)):
+            is_on_link = route.interface == self._name(sent.iif) and not route.gateway
+            if is_on_link and all(ip in route.network for ip in ips):
+                text = f"the pods' subnet {route.network} overlaps the cluster IPs"
+                return replace(fate, outcome=Outcome.LOST if is_tcp else Outcome.UNSEEN, text=text)
+        text = "the pod's own packets to cluster IPs don't reach its node; check 'ip route' in it"
+        return replace(fate, outcome=Outcome.UNSEEN, text=text) if is_tcp else fate
+
+    def leaves_node(self, last: Event) -> bool:
+        """Return whether a packet that got through the node went on to another host."""
+        pods = self._pod_interfaces(Family.of(last.headers.destination))
+        return bool(last.oif) and self._name(last.oif) not in {"lo", *pods}
+
     def failure(self, journey: Sequence[Event]) -> Fate | None:
         """Return how a packet was stopped or lost on this node, or None if it got through."""
         last = journey[-1]
@@ -120,6 +147,13 @@ class FateReader:
         """Judge a probe that got through the node by where it went, and by its reply."""
         last = request[-1]
         passed = f"sent out on {self._name(last.oif)}" if last.oif else "delivered to the node"
+        # A pod ignores a packet from its own IP, and another node would reply to an outside client
+        # directly, which is why the trace table drops a probe that still has a forged source.
+        is_hairpin = request[0].iif and last.oif and last.headers.source == last.headers.destination
+        is_marked = any(event.mark & self._masquerade_mark for event in request)
+        if is_hairpin or (is_marked and last.verdict == DROP):
+            text = "not masqueraded, so no reply can come back; check the rules in nat POSTROUTING"
+            return Fate(Outcome.UNMASQUERADED, text)
         if last.verdict == DROP:
             text = "not followed further, because the reply would go to the forged address"
             return Fate(Outcome.UNSEEN, text)
@@ -129,9 +163,7 @@ class FateReader:
             may_be_served = not last.headers.flags or _is_syn_ack(reply)
             return Fate(Outcome.UNSEEN if may_be_served else Outcome.MISROUTED, text)
         if not last.headers.flags:
-            pods = self._pod_interfaces(Family.of(last.headers.destination))
-            is_delivered = not last.oif or self._name(last.oif) in pods
-            return Fate(Outcome.DELIVERED if is_delivered else Outcome.FORWARDED, passed)
+            return Fate(Outcome.FORWARDED if self.leaves_node(last) else Outcome.DELIVERED, passed)
         if not reply:
             return Fate(Outcome.NO_REPLY, f"{passed}, but no reply came")
         return self._reply_fate(request[0], reply)

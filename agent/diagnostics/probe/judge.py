@@ -35,10 +35,14 @@ class Verdict(enum.Enum):
 
 
 class Cell(ProbeResult, frozen=True):
-    """A path's last result, and the verdict on it. ``doubt`` says why the result proves nothing."""
+    """A path's last result, and the verdict on it. ``doubt`` says why the result proves nothing.
+
+    A cell ``is_obsolete`` if it is going away, and its node has another path to that address.
+    """
 
     verdict: Verdict
     doubt: str = ""
+    is_obsolete: bool = False
 
     @property
     def needs_repeat(self) -> bool:
@@ -96,7 +100,8 @@ def _last_seen(
     node: str, sequence: int, reports: Mapping[str, ProbeReport], locations: Mapping[str, str]
 ) -> tuple[str, Fate]:
     """Return the node that knows best what became of a probe, and its account."""
-    fate = reports[node].fates.get(sequence, Fate(Outcome.UNSEEN, "not sent"))
+    why = next(iter(reports[node].skipped), "not sent").removesuffix(".")
+    fate = reports[node].fates.get(sequence, Fate(Outcome.UNSEEN, why[:1].lower() + why[1:]))
     seen = ((name, report.arrivals.get(sequence)) for name, report in reports.items())
     arrivals = {name: arrival for name, arrival in seen if arrival}
     # The sender translates a probe, unless it is for another node's node port.
@@ -134,6 +139,7 @@ class Judge:
         endpoints: Maps each address to everything (``ip:port``) that was one of its endpoints
             during the run. An address that is missing here may lead anywhere.
         leaving: The endpoints (``ip:port``) and sample pods (IPs) that are being removed.
+        ejected: Pairs of a node, and an endpoint that failover has taken out of its rules.
         hidden_cause: Takes a failure that no trace explains. Returns why it may be harmless, such
             as a NetworkPolicy for which the trace shows no rule, or "".
     """
@@ -141,6 +147,7 @@ class Judge:
     named: Collection[Source]
     endpoints: Mapping[Destination, Collection[str]]
     leaving: Collection[str] = ()
+    ejected: Collection[tuple[str, str]] = ()
     hidden_cause: Callable[[ProbeResult], str]
 
     def cells(self, first: Iterable[ProbeResult], repeats: Iterable[ProbeResult]) -> list[Cell]:
@@ -153,7 +160,8 @@ class Judge:
         passing = [each for each in results.values() if not self._missing_evidence(each)]
         reached = {(each.node, each.path.source, each.fate.endpoint) for each in passing}
         masqueraded = {each.path.destination for each in passing if _masquerades_pod(each)}
-        working_ports = {each.path.destination.service for each in passing}
+        served = {(each.node, each.path.destination) for each in passing}
+        working_ports = {destination.service for _, destination in served}
 
         cells = []
         for key, result in results.items():
@@ -161,13 +169,15 @@ class Judge:
             if not result.fate.has_failed:
                 verdict = Verdict.PASS
                 doubt = self._missing_evidence(result) or self._other_failure(before, reached)
-            elif key in later and self._missing_evidence(before):  # neither round passed
-                verdict = Verdict.FAIL
-                doubt = self._removal(result, working_ports) or self._doubt(result, masqueraded)
+            elif key in later and self._has_recurred(before, result):
+                verdict, doubt = Verdict.FAIL, self._doubt(result, masqueraded)
             else:
                 verdict, doubt = Verdict.UNKNOWN, "that was seen only once"
+            removal = self._removal(result, working_ports) if self._missing_evidence(result) else ""
+            is_obsolete = bool(removal) and (result.node, result.path.destination) in served
+            doubt = removal or doubt
             verdict = Verdict.UNKNOWN if doubt else verdict
-            cells.append(Cell(result.node, result.path, result.fate, result.place, verdict, doubt))
+            cells.append(Cell(*key, result.fate, result.place, verdict, doubt, is_obsolete))
         return cells
 
     def stands(self, connection: Connection, cells: Iterable[Cell]) -> bool:
@@ -205,6 +215,12 @@ class Judge:
             return "it wasn't seen to reach the endpoint"
         return ""
 
+    def _has_recurred(self, first: ProbeResult, repeat: ProbeResult) -> bool:
+        """Return whether the first probe confirms the failure of the repeat."""
+        if repeat.fate.outcome is Outcome.DIVERTED:  # perhaps to an endpoint that came and went
+            return first.fate.outcome is Outcome.DIVERTED
+        return bool(self._missing_evidence(first))
+
     def _other_failure(
         self, first: ProbeResult, reached: Collection[tuple[str, Source, str]]
     ) -> str:
@@ -214,14 +230,17 @@ class Judge:
         """
         source, endpoint = first.path.source, first.fate.endpoint
         is_cleared = (first.node, source, endpoint) in reached or endpoint in self.leaving
+        is_cleared |= (first.node, endpoint) in self.ejected
         if first.fate.has_failed and endpoint and self._is_at_endpoint(first) and not is_cleared:
             return f"an earlier probe failed at {endpoint}"
         return ""
 
     def _removal(self, result: ProbeResult, working_ports: Collection[str]) -> str:
-        """Return a doubt if either end of a failed path is being removed."""
+        """Return a doubt if either end of a path is being removed, or its endpoint is ejected."""
         if result.path.destination.service not in working_ports:
             return ""  # a rollout is no excuse if nothing reaches the Service's port
+        if (result.node, result.fate.endpoint) in self.ejected:
+            return "failover has ejected it"
         if result.fate.endpoint in self.leaving:
             return f"{result.fate.endpoint} is being removed"
         return "that pod is being removed" if result.path.source.ip in self.leaving else ""
@@ -244,6 +263,8 @@ class Judge:
             doubt = "the outside address is made up (use --from IP)"
         elif fate.outcome is Outcome.MISROUTED and source.origin is Origin.OUTSIDE:
             doubt = "asymmetric routing may be intended"
+        elif fate.outcome is Outcome.TOO_LARGE:
+            doubt = "MSS clamping or path MTU discovery may keep real packets smaller"
         elif fate.is_policy and not is_named:
             doubt = "that network policy may allow other clients (use --from pod/NAME)"
         elif _is_hairpin(result) and not is_named:
@@ -272,6 +293,7 @@ def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
 
     The phrase quotes the most worrying unknown cell. ``describe`` returns a client's name.
     """
+    cells = [cell for cell in cells if not cell.is_obsolete]
     passed = sum(cell.verdict is Verdict.PASS for cell in cells)
     text = f"{passed:,} of {len(cells):,} paths pass"
     unknown = [cell for cell in cells if cell.verdict is Verdict.UNKNOWN]
@@ -282,6 +304,13 @@ def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
     nodes = [cell.node for cell in unknown if (cell.path, cell.text) == (worst.path, worst.text)]
     path = f"from {describe(worst.path.source)} to {worst.path.label} on {abbreviate_list(nodes)}"
     return f"{text}; not known: {path}: {worst.text}"
+
+
+def why_untested(cells: Sequence[Cell]) -> str:
+    """Return why none of the cells was tested, or "" if one was."""
+    if any(cell.fate.outcome is not Outcome.UNSEEN for cell in cells):
+        return ""
+    return cells[0].text if cells else "the client has no address to connect to"
 
 
 def success(destinations: Iterable[Destination]) -> str:

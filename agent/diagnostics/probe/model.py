@@ -7,7 +7,7 @@ import enum
 import msgspec
 
 from agent.addresses import is_loopback
-from agent.diagnostics.target import ConnectTarget, Destination
+from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
 
 #: Maximum number of endpoints that one command connects to.
 MAX_ENDPOINTS = 10
@@ -70,6 +70,12 @@ class Path(msgspec.Struct, frozen=True, omit_defaults=True):
     destination: Destination
     aim: str = ""
     is_masqueraded: bool = False
+
+    @property
+    def needs_pod_route(self) -> bool:
+        """Whether the client is a pod whose own routes must lead to its node for this path."""
+        is_cluster_ip = self.destination.kind is DestinationKind.CLUSTER_IP
+        return is_cluster_ip and self.source.origin is Origin.POD
 
     @property
     def unaimed(self) -> Path:
@@ -137,7 +143,11 @@ class Outcome(enum.Enum):
     DIVERTED = "diverted"
     #: No rule DNATed a probe for a Service's address.
     UNTRANSLATED = "untranslated"
-    #: The probe wasn't sent or wasn't traced, which proves nothing about the connection.
+    #: The probe left with the client's address, although no reply can come back that way.
+    UNMASQUERADED = "unmasqueraded"
+    #: The probe was accepted, but not when it was padded to the client's MTU.
+    TOO_LARGE = "too large"
+    #: The probe wasn't sent, traced or confirmed, which proves nothing about the connection.
     UNSEEN = "unseen"
     #: The probe was for a node port at another node's address, so outside clients don't come here.
     INAPPLICABLE = "inapplicable"
@@ -170,9 +180,10 @@ class Fate(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_cause(self) -> bool:
-        """Whether the probe failed on this node, as opposed to somewhere beyond it."""
+        """Whether the probe failed for a reason that this node can name."""
         is_mishandled = self.outcome in {Outcome.MISROUTED, Outcome.DIVERTED, Outcome.UNTRANSLATED}
-        return is_mishandled or self.outcome in {Outcome.STOPPED, Outcome.LOST}
+        is_unfit = self.outcome in {Outcome.UNMASQUERADED, Outcome.TOO_LARGE}
+        return is_mishandled or is_unfit or self.outcome in {Outcome.STOPPED, Outcome.LOST}
 
     @property
     def has_failed(self) -> bool:

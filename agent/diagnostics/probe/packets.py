@@ -59,8 +59,13 @@ def build(
     protocol: str,
     sequence: int,
     flags: int = SYN,
+    *,
+    size: int = 0,
 ) -> bytes:
-    """Return an IPv4 or IPv6 packet between two ``(IP, port)`` pairs, for ``tcp`` or ``udp``."""
+    """Return an IPv4 or IPv6 packet between two ``(IP, port)`` pairs, for ``tcp`` or ``udp``.
+
+    A TCP packet is padded with zeros to ``size`` bytes, which a server ignores in a SYN.
+    """
     (source_ip, source_port), (destination_ip, port) = source, destination
     if protocol == "tcp":
         fields = source_port, port, sequence, 0, _TCP_DATA_OFFSET, flags, _TCP_WINDOW
@@ -72,10 +77,14 @@ def build(
 
     number = PROTOCOL_NUMBERS[protocol]
     length = len(before_checksum) + 2 + len(after_checksum)
+    ip_header_bytes = _IPV6_HEADER_BYTES if ":" in source_ip else _IPV4_HEADER_BYTES
+    padding = max(0, size - ip_header_bytes - length)
+    length += padding
     addresses = ip_address(source_ip).packed + ip_address(destination_ip).packed
     covered = addresses + struct.pack("!HH", number, length) + before_checksum + after_checksum
     # In UDP, a checksum of 0 means that there is none, so use its other representation.
     segment = before_checksum + struct.pack("!H", checksum(covered) or 0xFFFF) + after_checksum
+    segment += bytes(padding)  # zeros don't change a checksum
 
     if ":" in source_ip:
         return struct.pack("!B3xHBB", 0x60, length, number, _TTL) + addresses + segment

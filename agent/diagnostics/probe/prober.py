@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import secrets
 import time
@@ -14,7 +15,7 @@ from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_end
 from agent.diagnostics.probe.exchange import Journeys, Packet
 from agent.diagnostics.probe.fate import FateReader
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, Probe, ProbeReport
-from agent.diagnostics.probe.send import find_ingress, injector, local_sender
+from agent.diagnostics.probe.send import find_ingress, injector, local_sender, smallest_mtu
 from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
 from agent.diagnostics.probe.trace import TraceSocket
 from agent.errors import KernelError, RestoreError
@@ -107,21 +108,54 @@ class _Prober:
             journeys.collect(trace, seconds, until=set(batch.awaited) or None)
             listened = opened_at + _MARGIN_SECONDS, time.time() - _MARGIN_SECONDS
 
-        reader = FateReader(self._runner, legacy_problem)
+        reader = FateReader(self._runner, legacy_problem, self._config.iptables.masquerade_bit)
         for packet in prepared:
-            sequence, destination = packet.probe.sequence, packet.probe.path.destination
-            request, reply = journeys.requests.pop(sequence, ()), journeys.replies[sequence]
-            untranslated = destination if self._needs_dnat(destination) else None
-            self._fates[sequence] = reader.fate(request, reply, untranslated)
+            self._fates[packet.probe.sequence] = self._read_fate(reader, packet)
+        try:
+            self._repeat_at_full_size(trace, reader, prepared)
+        except KernelError as error:  # the client pod may have been deleted in the meantime
+            self._skipped.append(f"The MTU was not tested: {error}.")
         arrivals = {
             sequence: reader.fate(request, journeys.replies[sequence], None)
             for sequence, request in journeys.requests.items()
-            if batch.listen
+            if batch.listen and sequence not in self._fates
         }
         failures = filter(None, map(reader.failure, journeys.tunnels.values()))
         tunnel = next((replace(f, text=f"VXLAN packets are {f.text}") for f in failures), None)
         skipped = tuple(unique(self._skipped))
         return ProbeReport(self._fates, arrivals, tunnel, skipped, sent_at, listened)
+
+    def _read_fate(self, reader: FateReader, packet: Packet) -> Fate:
+        journeys, sequence, path = self._journeys, packet.probe.sequence, packet.probe.path
+        untranslated = path.destination if self._needs_dnat(path.destination) else None
+        fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], untranslated)
+        if path.needs_pod_route and sequence + 1 not in journeys.finished:
+            return reader.without_reset(fate, journeys.requests[sequence])
+        return fate
+
+    def _repeat_at_full_size(
+        self, trace: TraceSocket, reader: FateReader, sent: Iterable[Packet]
+    ) -> None:
+        """Repeat one accepted probe per remote endpoint at the MTU, and record those that fail."""
+        padded: dict[str, Packet] = {}
+        mtu = functools.cache(smallest_mtu)
+        # The Service's rules may pick another endpoint for a repeat, so prefer an aimed probe.
+        for packet in sorted(sent, key=lambda each: not each.probe.path.aim):
+            sequence = packet.probe.sequence
+            fate, request = self._fates[sequence], self._journeys.requests[sequence]
+            if fate.outcome is Outcome.ACCEPTED and reader.leaves_node(request[-1]):
+                size, port = mtu(request[0].iif, request[-1].oif), secrets.choice(_SOURCE_PORTS)
+                padded.setdefault(fate.endpoint, packet._replace(port=port, size=size))
+
+        journeys = Journeys(self._batch.run)
+        journeys.exchange(trace, list(padded.values()))
+        for endpoint, packet in padded.items():
+            sequence = packet.probe.sequence
+            fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], None)
+            # If it is lost on this node, a route has a lower MTU, which the client is told about.
+            if fate.endpoint == endpoint and fate.outcome in {Outcome.NO_REPLY, Outcome.STOPPED}:
+                text = f"small packets pass, but those of {packet.size} bytes don't; check the MTU"
+                self._fates[sequence] = replace(fate, outcome=Outcome.TOO_LARGE, text=text)
 
     def _needs_dnat(self, destination: Destination) -> bool:
         """Return whether this node should translate a destination. Another's node port is not."""
@@ -166,7 +200,7 @@ class _Prober:
         tracing = aiming = ""
         for family in families:
             forgeries, aims = [], []
-            for probe, ip, port, _ in (each for each in prepared if Family.of(each.ip) is family):
+            for probe, ip, port, *_ in (each for each in prepared if Family.of(each.ip) is family):
                 path = probe.path
                 if path.source.origin is Origin.OUTSIDE:
                     forgeries.append(Forgery(ip, port, path.destination.protocol, probe.sequence))

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _ETHERTYPES = {Family.V4: 0x0800, Family.V6: 0x86DD}
 _ETH_P_ALL = 3
+_MAX_MTU = 65535
 _ARPHRD_ETHER = 1
 #: The sender's MAC address in packets from outside. It is locally administered, so no host has it.
 _OUTSIDE_MAC = "02:00:00:00:00:01"
@@ -73,7 +74,7 @@ def injector(family: Family, ingress: Ingress) -> Iterator[Send]:
 
     def redirect(routes: IPRoute) -> None:
         index = socket.if_nametoindex(name)
-        routes.link("set", index=index, state="up")
+        routes.link("set", index=index, state="up", mtu=_MAX_MTU)
         routes.tc("add", "clsact", index)
         action = {
             "kind": "mirred",
@@ -123,6 +124,13 @@ def find_ingress(origin: Origin, ip: str, fallback: str) -> Ingress:
         return Ingress(index, bytes.fromhex((link.get("address") + mac).replace(":", "")))
 
     return query(f"looking up the interface of {ip}", IPRoute, find)
+
+
+def smallest_mtu(*interfaces: int) -> int:
+    """Return the smallest MTU of the interfaces with these indexes. An index of 0 is skipped."""
+    indexes = filter(None, interfaces)
+    links = query("reading MTUs", IPRoute, lambda routes: list(routes.get_links(*indexes)))
+    return min(int(link.get("mtu")) for link in links)
 
 
 def _resolve_neighbor(routes: IPRoute, interface: int, ip: str) -> str:

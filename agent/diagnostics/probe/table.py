@@ -151,6 +151,7 @@ def _chains(family: Family) -> dict[str, tuple[str, list[str]]]:
     handshake = [
         f"tcp flags & (syn | ack) == syn tcp sequence {is_traced}",
         f"tcp flags & ack == ack tcp ackseq {is_traced}",
+        f"tcp flags & (rst | ack) == rst tcp sequence {is_traced}",
     ]
     chains = {
         "traced": ("", ["limit rate 1000/second burst 1000 packets meta nftrace set 1"]),

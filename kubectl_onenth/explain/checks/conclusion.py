@@ -27,6 +27,8 @@ class Severity(enum.Enum):
 
     #: A client that should be able to connect can't. Only this severity causes exit code 1.
     FAULT = "fault"
+    #: None of the client's paths could be tested, which causes exit code 2.
+    UNTESTED = "untested"
     #: We can't rule out that every connection fails, so the verdict must not claim success.
     INCONCLUSIVE = "inconclusive"
     NOTE = "note"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.diagnostics.probe.model import Outcome
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 from kubectl_onenth.objects.pod_object import labels_text
@@ -47,6 +48,29 @@ def check(facts: Facts) -> Iterator[Conclusion]:
             yield from _published_unready_pods(facts, port)
         elif not port.service.external_name:
             yield replace(why_no_endpoints(facts, port), family=port.family)
+
+
+def check_client(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note if Multus has moved the client's default route, unless a probe disproves it."""
+    pod = facts.client.pod
+    is_confirmed = any(cell.fate.outcome is Outcome.ACCEPTED for cell in facts.evidence.cells)
+    if pod and (network := pod.default_route_network) and not (is_confirmed or facts.is_dns_only):
+        text = f"pod {pod.name} has its default route on {network}, and may not reach cluster IPs"
+        yield Conclusion(text, severity=Severity.INCONCLUSIVE if facts.connect else Severity.NOTE)
+
+
+def remarks(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note if pods are being deleted, since the probes that they fail don't count."""
+    replaced = set(facts.first_endpoints).difference(facts.endpoints())
+    names = {each.pod for each in replaced if each.pod and not facts.pods.of_endpoint(each)}
+    for service in unique(port.service for port in facts.ports):
+        for pod in facts.pods.selected_by(service) or ():
+            node = facts.nodes.get(pod.spec.node_name)
+            if pod.metadata.deletion_timestamp and node and node.is_ready:  # or else it's stuck
+                names.add(pod.name)
+    if names and facts.connect:
+        text = f"a rollout or scale-down is in progress, and removes {pod_list(sorted(names))}"
+        yield Conclusion(text, severity=Severity.NOTE)
 
 
 def why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:

@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.diagnostics.probe.judge import Verdict
+from agent.diagnostics.probe.judge import Verdict, why_untested
 from agent.diagnostics.probe.model import Origin, Outcome
 from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text
 from kubectl_onenth.objects.network_policies import policy_list
 from kubectl_onenth.objects.readiness import why_not_ready
+from kubectl_onenth.reports.cluster_report import unchecked_nodes
 from kubectl_onenth.reports.lines import endpoint_list
 
 if TYPE_CHECKING:
@@ -51,6 +52,22 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     yield from (_conclusion(facts, cells) for cells in group_by(silent, cause).values())
 
 
+def untested(facts: Facts, others: Sequence[Conclusion]) -> Iterator[Conclusion]:
+    """Yield the cause if ``--connect`` tested no path to the target. It may be among ``others``."""
+    evidence, pod = facts.evidence, facts.client.pod
+    cells = [cell for cell in evidence.cells if not facts.is_for_dns(cell.path.destination)]
+    if not (facts.connect and (cause := why_untested(cells))):
+        return
+    if not cells:
+        responses = ((node.name, evidence.responses.get(node.name)) for node in facts.client_nodes)
+        causes = [f"on {abbreviate_list(g.nodes)}, {g.reason}" for g in unchecked_nodes(responses)]
+        if any(map(facts.is_outside_source_ranges, facts.destinations)):
+            causes.append("loadBalancerSourceRanges admits only some clients (use --from IP)")
+        cause = [*causes, *(other.text for other in others), cause][0]
+    subject = f"pod {pod.name} could not" if pod else "no path could"
+    yield Conclusion(f"{subject} be tested: {cause}", severity=Severity.UNTESTED)
+
+
 def _dead_endpoints(facts: Facts) -> Iterator[Conclusion]:
     """Report the endpoints that fail from their own node. ``listeners.py`` words the refusals."""
     failed = (a for a in facts.evidence.failed_attempts if a.is_from_own_node)
@@ -73,6 +90,8 @@ def _conclusion(facts: Facts, cells: Sequence[Cell]) -> Conclusion:
     nodes = unique(cell.place if fate.has_cause else cell.node for cell in cells)
     nodes = [name for name in facts.nodes if name in nodes] or nodes
     endpoints = unique(filter(None, map(facts.endpoint_of, cells)))
+    hosts = unique(endpoint.node for endpoint in endpoints)
+    unchecked = facts.evidence.responses.keys() - facts.evidence.reports.keys()
     policies = abbreviate_list(facts.policies_on(first))
     symptom = "refused by" if fate.outcome is Outcome.REFUSED else "no reply from"
     are_pods_fine = all(
@@ -86,6 +105,8 @@ def _conclusion(facts: Facts, cells: Sequence[Cell]) -> Conclusion:
         text += f"; check {policies}" if policies else f", {fate.text}"
     elif fate.has_cause or fate.outcome is Outcome.LOST_IN_TRANSIT:
         text += fate.text
+    elif fate.outcome is Outcome.NO_REPLY and hosts and unchecked.issuperset(hosts):
+        text += f"{symptom} the pods on {abbreviate_list(hosts)}, which could not be checked"
     elif policies:
         text += f"{symptom} the pods, probably due to a NetworkPolicy; check {policies}"
     elif are_pods_fine:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.probe.judge import Verdict
-from agent.text import abbreviate_list, unique
+from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
-from kubectl_onenth.explain.compare import ejected_ips
+from kubectl_onenth.explain.compare import ejections
 from kubectl_onenth.reports.cluster_report import group_nodes
 
 if TYPE_CHECKING:
@@ -46,12 +46,13 @@ def check(facts: Facts) -> Iterator[Conclusion]:
         yield from _check_finding(facts, finding, nodes)
 
 
-def remarks(facts: Facts) -> Iterator[Conclusion]:
-    """Yield a note about ejected endpoints, because ejection hides a failure from clients."""
-    cluster_ips = [ip for port in facts.ports for ip in port.service.cluster_ips]
-    reports = facts.evidence.reports.values()
-    if ips := sorted({ip for report in reports for ip in ejected_ips(report, cluster_ips)}):
-        yield Conclusion(f"ejected as unreachable: {abbreviate_list(ips)}", severity=Severity.NOTE)
+def check_ejections(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note for each ejected node, because ejection hides its failure from clients."""
+    for dead, pairs in group_by(ejections(facts), lambda pair: pair[1].node).items():
+        nodes = nodes_text(facts, unique(node for node, _ in pairs))
+        ips = abbreviate_list(unique(endpoint.ip for _, endpoint in pairs))
+        text = f"{dead or ips} is ejected on {nodes}, so connections go to the other endpoints"
+        yield Conclusion(text, (f"Ejected as unreachable: {ips}.",), Severity.NOTE)
 
 
 def describe_difference(difference: Difference) -> str:

@@ -94,13 +94,12 @@ def test_proxying_load_balancer_needs_no_rules_for_its_ip(shop: Shop) -> None:
 
 def test_a_pods_path_is_not_called_healthy_if_no_probe_could_be_sent(shop: Shop) -> None:
     shop.report_fields = {"node-1": {"probes": ProbeReport(skipped=("No probes were traced.",))}}
-    path = "from pod client to 10.96.0.1:80/tcp on node-1"
-    verdict = f"0 of 4 paths pass; not known: {path}: not sent"
-    assert shop.explain(CONNECTING, *service()) == (verdict, 0)
+    verdict = "pod client could not be tested: no probes were traced"
+    assert shop.explain(CONNECTING, *service()) == (verdict, 2)
     assert "On node-1: No probes were traced." in shop.lines
 
 
 def test_a_pods_path_is_not_called_healthy_if_netfilter_never_saw_its_probes(shop: Shop) -> None:
     shop.firewall = lambda *_: Fate(Outcome.UNSEEN, "taken by eBPF")
     verdict, status = shop.explain(CONNECTING, *service())
-    assert (verdict[:17], verdict[-13:], status) == ("0 of 4 paths pass", "taken by eBPF", 0)
+    assert (verdict, status) == ("pod client could not be tested: taken by eBPF", 2)
