@@ -16,7 +16,7 @@ from agent.diagnostics.probe.exchange import Journeys, Packet
 from agent.diagnostics.probe.fate import FateReader
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, Probe, ProbeReport
 from agent.diagnostics.probe.send import find_ingress, injector, local_sender, smallest_mtu
-from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
+from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script, undeclared_script
 from agent.diagnostics.probe.trace import TraceSocket
 from agent.errors import KernelError, RestoreError
 from agent.linux.nft.runner import NftRunner
@@ -84,6 +84,7 @@ class _Prober:
 
     def probe(self, delay: float | None) -> ProbeReport:
         batch, journeys = self._batch, self._journeys
+        self._drop_undeclared()
         wait = delay or (_HEAD_START_SECONDS if batch.has_listeners else 0)
         send_time = time.monotonic() + wait
         ports = secrets.SystemRandom().sample(_SOURCE_PORTS, len(batch.probes))
@@ -191,6 +192,13 @@ class _Prober:
         except KernelError as error:
             self._skipped.append(f"No probes were sent as {ip}: {error}.")
             return None
+
+    def _drop_undeclared(self) -> None:
+        """Clean up after other versions, even in an IP family that this run doesn't probe."""
+        for family in Family:
+            if script := undeclared_script(family):
+                with contextlib.suppress(RestoreError):  # a concurrent run may have been first
+                    NftRunner(self._runner).write(script, table=TRACE_TABLE)
 
     def _write_table(
         self, families: Collection[Family], prepared: list[Packet], seconds: int

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
+from agent.linux.nftables_netlink import rule_counts, set_names
 from agent.proxy.state.model import TRACE_TABLE
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ _LAST_PRIORITY = 999_999
 _AIM_PRIORITY = -199
 #: nft's syntax has no way to escape the other characters in an interface name.
 _PLAIN_NAME = re.compile(r"[\w.@-]+", re.ASCII)
+_DECLARED_NAME = re.compile(r"^add (?:chain|set|map) \S+ \S+ (\S+)", re.MULTILINE)
 #: A server that misses our RST retransmits its SYN-ACK for about a minute (tcp_synack_retries).
 _FORGED_TCP_SECONDS = 180
 #: A UDP reply can only be recognized by its port, which a real client could use later.
@@ -77,16 +79,7 @@ def trace_script(
             forged source is dropped on any other, because another host would reply to that address.
     """
     table = f"{family.nft_name} {TRACE_TABLE}"
-    ip = family.nft_name
-    lines = [
-        f"add table {table}",
-        f"add set {table} runs {{ typeof tcp sequence; flags timeout; }}",
-        f"add set {table} forged {{ typeof {ip} saddr . tcp sequence; flags timeout; }}",
-        f"add set {table} forged-udp {{ typeof {ip} saddr . udp sport; flags timeout; }}",
-        # Match names, since a saved ruleset with an index doesn't load without that interface.
-        f"add set {table} pod-links {{ typeof meta oifname; flags timeout; }}",
-    ]
-    lines += _replace_chains(table, _chains(family))
+    lines = _declarations(family)
 
     elements = [("runs", f"{run} timeout {seconds}s")]
     for address, port, protocol, sequence in forgeries:
@@ -129,6 +122,40 @@ def aim_script(family: Family, seconds: int, aims: Iterable[Aim], masquerade_bit
         if is_masqueraded:
             lines.append(f"add element {table} masqueraded {{ {key} }}")
     return "\n".join(lines) + "\n"
+
+
+def undeclared_script(family: Family) -> str:
+    """Return an nft script that drops what another version left in the table, or "" if nothing.
+
+    Such a set may keep a saved ruleset from loading. A chain is only emptied, because it may be a
+    base chain.
+
+    Raises:
+        KernelError: The table can't be read.
+    """
+    table, declarations = f"{family.nft_name} {TRACE_TABLE}", _declarations(family)
+    declared = set(_DECLARED_NAME.findall("\n".join([*declarations, aim_script(family, 0, (), 0)])))
+    chains = filter(_PLAIN_NAME.fullmatch, rule_counts(family, TRACE_TABLE).keys() - declared)
+    sets = filter(_PLAIN_NAME.fullmatch, set_names(family, TRACE_TABLE) - declared)
+    lines = [f"flush chain {table} {name}" for name in chains]
+    lines += [f"delete set {table} {name}" for name in sets]
+    # A set can only be deleted after the rules that refer to it have been replaced.
+    return "\n".join([*declarations, *lines, ""]) if lines else ""
+
+
+def _declarations(family: Family) -> list[str]:
+    """Return the commands that create the table, and replace its rules, but not those that aim."""
+    table = f"{family.nft_name} {TRACE_TABLE}"
+    ip = family.nft_name
+    lines = [
+        f"add table {table}",
+        f"add set {table} runs {{ typeof tcp sequence; flags timeout; }}",
+        f"add set {table} forged {{ typeof {ip} saddr . tcp sequence; flags timeout; }}",
+        f"add set {table} forged-udp {{ typeof {ip} saddr . udp sport; flags timeout; }}",
+        # Match names, since a saved ruleset with an index doesn't load without that interface.
+        f"add set {table} pod-links {{ typeof meta oifname; flags timeout; }}",
+    ]
+    return lines + _replace_chains(table, _chains(family))
 
 
 def _replace_chains(table: str, chains: Mapping[str, tuple[str, list[str]]]) -> list[str]:

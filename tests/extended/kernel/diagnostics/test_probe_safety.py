@@ -41,6 +41,13 @@ CONTAINER = (
     *("setpriv", "--no-new-privs", "--bounding-set=-all,+net_admin,+net_raw"),
 )
 ONENTH = (sys.executable, "-m", "agent")
+#: A trace table whose set names an interface, and is used by a current and an obsolete chain.
+OTHER_VERSION = """table FAMILY onenth-trace {
+    set inside { typeof meta oif; elements = { cbr0 }; }
+    chain postrouting { type filter hook postrouting priority 999999; oif @inside accept; }
+    chain obsolete { type filter hook forward priority 5; oif @inside accept; }
+}
+"""
 
 
 @pytest.fixture(name="node", params=BACKENDS)
@@ -217,6 +224,7 @@ def test_a_server_never_sees_a_probe_as_a_connection(node: Node, source: str) ->
 def test_packets_that_wait_in_a_queue_survive(node: Node) -> None:
     """Deleting a base chain would drop them."""
     iptables(node, f"-I FORWARD -p udp --dport 7001 -j NFQUEUE --queue-num {QUEUE}")
+    node.namespace.run(["nft", "-f", "-"], stdin=OTHER_VERSION.replace("FAMILY", "ip"))
     release = threading.Event()
     pod, outside = node.testbed.pods[0].namespace, node.testbed.client
     with (
@@ -288,6 +296,18 @@ def test_a_saved_trace_table_loads_on_a_node_that_has_no_pods_yet(node: Node) ->
 
     saved = node.namespace.run(["nft", "list", "table", "ip", "onenth-trace"]).stdout
 
+    assert node.testbed.client.run(["nft", "-f", "-"], stdin=saved, check=False).stderr == ""
+
+
+@pytest.mark.parametrize("family", ["ip", "ip6"])
+def test_a_run_drops_the_sets_and_rules_of_another_version(node: Node, family: str) -> None:
+    """The run probes only IPv4."""
+    node.namespace.run(["nft", "-f", "-"], stdin=OTHER_VERSION.replace("FAMILY", family))
+
+    node.onenth("explain", f"{VIPS[0]}:80", "--connect")
+
+    saved = node.namespace.run(["nft", "list", "table", family, "onenth-trace"]).stdout
+    assert "inside" not in saved
     assert node.testbed.client.run(["nft", "-f", "-"], stdin=saved, check=False).stderr == ""
 
 
