@@ -31,7 +31,7 @@ without ``nft_nat`` loses only the aiming.
 **Each cell gets one probe,** and each node sends at most 48. A cell is repeated once, after a pause
 of 2 s and with the far end listening, if its probe failed or left the node without being seen at an
 endpoint. The repeat stands. For UDP, the far end already listens in the first round, which usually
-saves the second.
+saves the second. In each round, one accepted probe per remote endpoint is sent again at the MTU.
 
 **Each sampled endpoint gets one plain connection from its own node.** That tells a dead pod from a
 dead network, and finds closed UDP ports. Other plain connections only stand in for probes: on a
@@ -41,12 +41,13 @@ What the results mean (``fate.py`` and ``judge.py``)
 ----------------------------------------------------
 
 **A cell passes** if a SYN-ACK comes from one of the Service's endpoints and leaves on the client's
-interface, from the address that the client called. A UDP cell passes if the endpoint's node hands
-the datagram to a pod or to itself, which is worded as "datagrams arrive".
+interface, from the address that the client called. A pod that calls a cluster IP must also send its
+RST through the node, which tests the pod's own routes. A UDP cell passes if the endpoint's node
+hands the datagram to a pod or to itself, which is worded as "datagrams arrive".
 
-**A cell fails** if, twice, its probe is stopped, lost, refused or unanswered, or is DNATed to
-something that isn't an endpoint. If the far end wasn't listening for the first UDP probe, the
-repeat decides alone.
+**A cell fails** if, twice, its probe is stopped, lost, refused or unanswered, misses the
+masquerading that it needs, or is DNATed to something that isn't an endpoint. If the far end wasn't
+listening for the first UDP probe, the repeat decides alone.
 
 **Anything else is unknown,** such as a probe that wasn't sent or traced, or a repeat that only
 passed because it got another endpoint. So is a repeated failure that proves nothing:
@@ -55,7 +56,9 @@ passed because it got another endpoint. So is a repeated failure that proves not
   interface.
 - A policy or a server outside the cluster may have denied a client that the user didn't name, or a
   sample pod was calling itself.
-- The endpoint or the sample pod is being removed, and some other path to that port passes.
+- The endpoint is ejected, or it or the sample pod is being removed, and some other path to that
+  port passes. New connections go elsewhere, so the first line doesn't count such a cell.
+- Only the full-size probe was lost. A trace doesn't show whether a connection's MSS is clamped.
 - An aimed probe wasn't masqueraded, but the Service's rules were seen to masquerade a pod.
 - No rule stopped the probe, and it was for a health check port or a server on the internet, or
   Cilium or Open vSwitch may have hidden the cause.
@@ -66,7 +69,8 @@ What is reported
 **The first line** is the first failure, with the rule or hop from the trace. Without one, it says
 that connections "fail even from its own node", or that packets are lost between two nodes. It says
 "connections pass" only if every cell passed, and otherwise "11 of 13 paths pass; not known: ...".
-It also says if the endpoints were a sample, or no pod was tested. Unknown cells alone exit with 0.
+It also says if the endpoints were a sample, or no pod was tested. Unknown cells alone exit with 0,
+unless no path was tested at all: then the first line gives the cause, and the exit status is 2.
 
 **Verify uses the same rows and the same judge** on one node (``firewalls.py``), starting with
 ``default/kubernetes`` from a local pod. It adds probes that arrive from another node, one of them

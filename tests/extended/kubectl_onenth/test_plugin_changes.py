@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 #: The Service after pod web-3 has replaced web-2 on node-2.
 ROLLED_OUT = service(server(1), server(3))
+ROLLOUT = "a rollout or scale-down is in progress, and removes pod web-2"
 
 
 def roll_out(shop: Shop, *others: Object) -> None:
@@ -144,7 +145,25 @@ def test_refusal_from_a_deleted_pod_is_not_a_failure(shop: Shop) -> None:
     shop.connect = refusing("10.64.1.2")
     roll_out(shop, *ROLLED_OUT)
     verdict, status = shop.explain("svc/web --connect", *service())
-    assert ("however, 10.64.1.2:8080 is being removed" in verdict, status) == (True, 0)
+    assert (verdict.startswith(f"{ROLLOUT}; otherwise connections pass"), status) == (True, 0)
+
+
+@pytest.mark.parametrize("is_still_in_rules", [True, False])
+def test_an_endpoint_that_only_the_second_round_meets_is_not_foreign(
+    shop: Shop, *, is_still_in_rules: bool
+) -> None:
+    """web-2 refuses, web-3 replaces it, and web-4 replaces that before the objects are read."""
+
+    def replace_pods(_node: str, request: NodeRequest) -> None:
+        if request.delay is not None:
+            shop.sync(*service(server(3)))
+            shop.change(*service(server(4)))
+            shop.report_fields = {} if is_still_in_rules else {"node-1": {"rules": {}}}
+
+    shop.connect = refusing("10.64.1.2")
+    shop.before_request = replace_pods
+    verdict, status = shop.explain(CONNECTING, *service(server(2)))
+    assert (verdict.startswith(ROLLOUT), status) == (True, 0), shop.output
 
 
 def test_a_pod_that_stops_before_the_slices_show_it_is_not_a_failure(shop: Shop) -> None:

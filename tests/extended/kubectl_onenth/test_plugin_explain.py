@@ -146,7 +146,8 @@ def test_an_ejected_endpoint_is_a_note_rather_than_a_missing_rule(cluster: ExecC
     cluster.reset([FakeNode("a", run)], *web_objects())
 
     assert explain(cluster, "web")[0] == (
-        "shop/web: ejected as unreachable: 10.64.1.3; otherwise the rules are up to date"
+        "shop/web: node-2 is ejected on a, so connections go to the other endpoints; otherwise the"
+        " rules are up to date"
     )
 
 

@@ -188,6 +188,13 @@ def firewall(scene: Scene, node: int, hook: str, rule: str, kind: str = "filter"
     scene.commands.append((node, f"nft '{table}'", ":"))
 
 
+def between_nodes(scene: Scene, match: str) -> None:
+    """Drop packets on the switch, as a cloud's firewall would."""
+    chain = f"chain cloud {{ type filter hook forward priority 0; {match} drop; }}"
+    add, delete = f"nft 'table bridge cloud {{ {chain}; }}'", "nft delete table bridge cloud"
+    scene.commands.append((0, add, delete))
+
+
 def dns_cache(scene: Scene, server: str) -> None:
     """Simulate NodeLocal DNSCache on n1. ``server`` is the IP that n1's pods send DNS queries to.
 

@@ -149,7 +149,7 @@ def test_successful_result_says_what_was_not_checked(node: Node) -> None:
     connected = node.onenth("explain", "web", "--connect").stdout.splitlines()
 
     assert rules_only[-1].startswith("Nothing was sent. Add --connect")
-    assert connected[-1].startswith("Not checked: DNS, the MTU, rules inside pods")
+    assert connected[-1].startswith("Not checked: DNS, rules inside pods")
 
 
 def test_connect_opens_at_most_ten_connections_and_sends_no_data(node: Node) -> None:

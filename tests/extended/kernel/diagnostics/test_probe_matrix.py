@@ -34,13 +34,6 @@ class Setup(NamedTuple):
     client: str = f"client {WEB_IP}:80"
 
 
-def between_nodes(scene: Scene, match: str) -> None:
-    """Drop packets on the switch, as a cloud's firewall would."""
-    chain = f"chain cloud {{ type filter hook forward priority 0; {match} drop; }}"
-    add, delete = f"nft 'table bridge cloud {{ {chain}; }}'", "nft delete table bridge cloud"
-    scene.commands.append((0, add, delete))
-
-
 def input_allows_only_nodes(scene: Scene) -> None:
     """Like ufw's default policy, on a node that runs the API server."""
     del scene.pods["web-b"]
@@ -82,7 +75,7 @@ def calico_drops_vxlan(scene: Scene) -> None:
 def tunnel_to_one_node_is_blocked(scene: Scene) -> None:
     scene.change_pods("coredns", node=1, slot=53)
     del scene.pods["coredns-b"]
-    between_nodes(scene, f"ip daddr {node_ip(3)} udp dport 8472")
+    cases.between_nodes(scene, f"ip daddr {node_ip(3)} udp dport 8472")
 
 
 def tunnel_is_blocked_despite_a_policy(scene: Scene) -> None:
@@ -203,7 +196,7 @@ def test_a_run_stays_below_the_rate_limit_of_a_server_in_the_host_network(
         words = cluster.host(2).run(["iptables-nft", "-v", "-S", "INPUT", "1"]).stdout.split()
 
     assert result.exit_code == 0, result.output
-    assert 1 <= int(words[words.index("-c") + 1]) <= 4
+    assert 1 <= int(words[words.index("-c") + 1]) <= 5
 
 
 @pytest.mark.parametrize(

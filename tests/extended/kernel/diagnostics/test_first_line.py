@@ -1,0 +1,248 @@
+"""Test the first line of ``explain --connect`` where a plain probe would give the wrong answer.
+
+The scene is that of ``test_probe_matrix.py``: the pod ``client`` is on n1, and the Service shop/web
+has the endpoints web-a on n2 and web-b on n3.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.addresses import Family
+from agent.diagnostics.top.failover import ejected_endpoints
+from tests.support.kubectl_onenth import cases
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
+from tests.support.kubectl_onenth.plugin import kubectl_onenth
+from tests.support.kubectl_onenth.scene import ANY, WEB_IP, WEB_IPV6, Scene, node_ip
+from tests.support.netns.forked import run_onenth
+from tests.support.wait import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+FROM_POD = "--from=pod/client"
+WEB = f"{WEB_IP}:80"
+NO_ROUTE_IN_POD = "the pod's own packets to cluster IPs don't reach its node"
+TOO_LARGE_FOR_N3 = "oifname n3 meta length > 1400"
+both_modes = pytest.mark.parametrize("scene", ["iptables", "nftables"], indirect=True)
+
+
+@pytest.fixture(name="cluster", scope="module")
+def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
+    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.build()
+        yield cluster
+
+
+@pytest.fixture(name="scene")
+def _scene(request: pytest.FixtureRequest) -> Scene:
+    scene = Scene()
+    scene.mode = getattr(request, "param", "iptables")
+    return scene
+
+
+def explain(cluster: OverlayCluster, *options: str) -> tuple[str, int]:
+    """Return the first line for shop/web, without that name, and the exit status."""
+    result = kubectl_onenth(cluster.api, "explain", "svc/web", "--connect", *options)
+    return result.stdout.splitlines()[0].removeprefix("shop/web: "), result.exit_code
+
+
+def in_client(cluster: OverlayCluster, scene: Scene, command: str, undo: str) -> None:
+    prefix = f"ip -n {cluster.pod(scene.pods['client']).name}"
+    scene.commands.append((1, f"{prefix} {command}", f"{prefix} {undo}"))
+
+
+def use_udp(scene: Scene) -> None:
+    cases.set_service_port(scene, protocol="UDP")
+    scene.change_pods(listens=[(ANY, 8080, "udp")])
+
+
+def overlap_the_cluster_ips(cluster: OverlayCluster, scene: Scene) -> None:
+    """Give n1's bridge and the client a subnet that has both the pods and the cluster IPs."""
+    scene.commands.append((1, "ip route add 10.0.0.0/8 dev cni0", "ip route del 10.0.0.0/8"))
+    in_client(cluster, scene, "route add 10.0.0.0/8 dev eth0", "route del 10.0.0.0/8")
+
+
+def skip_masquerading(scene: Scene) -> None:
+    scene.commands.append((1, "iptables-nft -t nat -I POSTROUTING -j RETURN", ":"))
+
+
+@both_modes
+def test_a_dead_node_that_is_ejected_is_named_and_is_no_failure(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    """The node also has one of the two DNS pods."""
+    scene.proxy = "onenth"
+    scene.commands.append((0, "ip link set n3 nomaster", "ip link set n3 master br0"))
+
+    def is_ejected() -> bool:
+        cluster.outcomes(scene, "client", WEB, is_patient=False)
+        return bool(cluster.host(1).call(ejected_endpoints, Family.V4))
+
+    with cluster.running(scene):
+        until(is_ejected)
+        line, status = explain(cluster, FROM_POD)
+        gets = cluster.outcomes(scene, "client", WEB, is_patient=True)
+
+    ejection = "n3 is ejected on n1, so connections go to the other endpoints"
+    assert (gets, line, status) == ({"works"}, f"{ejection}; otherwise connections pass", 0)
+
+
+@both_modes
+def test_a_rollout_is_named_and_the_remaining_pods_pass(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    scene.change_pods("web-b", listens=[], metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"})
+
+    with cluster.running(scene):
+        line, status = explain(cluster, FROM_POD)
+
+    rollout = "a rollout or scale-down is in progress, and removes pod web-b"
+    assert (line, status) == (f"{rollout}; otherwise connections pass", 0)
+
+
+@both_modes
+@pytest.mark.parametrize("client", [FROM_POD, "--node=n1"], ids=["named", "sample"])
+def test_a_pod_whose_subnet_has_the_cluster_ips_fails(
+    cluster: OverlayCluster, scene: Scene, client: str
+) -> None:
+    overlap_the_cluster_ips(cluster, scene)
+
+    with cluster.running(scene):
+        gets = cluster.outcomes(scene, "client", WEB, is_patient=False)
+        line, status = explain(cluster, client)
+
+    assert "works" not in gets
+    cause = "the pods' subnet 10.0.0.0/8 overlaps the cluster IPs"
+    assert (line, status) == (f"connections fail on n1: {cause}", 1)
+
+
+def test_datagrams_from_a_pod_whose_subnet_has_the_cluster_ips_do_not_pass(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    use_udp(scene)
+    overlap_the_cluster_ips(cluster, scene)
+
+    with cluster.running(scene):
+        line, status = explain(cluster, FROM_POD)
+
+    assert ("overlaps the cluster IPs" in line, status) == (True, 2)
+
+
+@both_modes
+def test_a_pod_without_a_route_to_the_cluster_ips_does_not_pass(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    in_client(cluster, scene, "route add unreachable 10.96.0.0/12", "route del 10.96.0.0/12")
+
+    with cluster.running(scene):
+        gets = cluster.outcomes(scene, "client", WEB, is_patient=False)
+        line, status = explain(cluster, FROM_POD)
+
+    assert gets == {"unreachable"}
+    assert line.startswith(f"pod client could not be tested: {NO_ROUTE_IN_POD}")
+    assert status == 2
+
+
+@pytest.mark.parametrize("has_route", [True, False])
+def test_a_default_route_that_multus_moved_is_named_unless_the_pod_has_another_route(
+    cluster: OverlayCluster, scene: Scene, *, has_route: bool
+) -> None:
+    networks = [{"name": "pods", "default": True}, {"name": "shop/lan", "gateway": ["192.0.2.1"]}]
+    annotations = {"k8s.v1.cni.cncf.io/network-status": json.dumps(networks)}
+    scene.change_pods("client", metadata={"annotations": annotations})
+    if not has_route:
+        in_client(cluster, scene, "route add blackhole 10.96.0.0/12", "route del 10.96.0.0/12")
+
+    with cluster.running(scene):
+        result = kubectl_onenth(cluster.api, "explain", "svc/web", "--connect", FROM_POD)
+
+    expected = (False, 0) if has_route else (True, 2)
+    assert ("default route on shop/lan" in result.stdout, result.exit_code) == expected
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_a_pod_that_calls_itself_without_masquerading_is_not_blamed(
+    cluster: OverlayCluster, scene: Scene, protocol: str
+) -> None:
+    del scene.pods["web-b"]
+    scene.change_pods(node=1, slot=12)
+    if protocol == "udp":
+        use_udp(scene)
+    skip_masquerading(scene)
+
+    with cluster.running(scene):
+        address = f"{WEB}/{protocol}".removesuffix("/tcp")
+        gets = cluster.outcomes(scene, "web-a", address, is_patient=False)
+        line, status = explain(cluster, "--from=pod/web-a")
+
+    assert gets == {"timeout"}
+    assert (line.startswith("connections fail on n1: not masqueraded"), status) == (True, 1)
+
+
+@both_modes
+def test_a_node_port_fails_if_its_masquerading_is_skipped(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    cases.node_port(scene)
+    cases.firewall(scene, 1, "postrouting priority 0", "tcp dport 8080 snat to ip saddr", "nat")
+
+    with cluster.running(scene):
+        gets = cluster.outcomes(scene, "ext", f"{node_ip(1)}:30080", is_patient=False)
+        line, status = explain(cluster, "--from=outside", "--node=n1")
+
+    assert gets == {"timeout"}
+    assert ("30080/tcp fail on n1: not masqueraded" in line, status) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    ("scene", "family"), [("iptables", "IPv4"), ("nftables", "IPv6")], indirect=["scene"]
+)
+def test_connections_do_not_pass_if_full_size_packets_are_lost(
+    cluster: OverlayCluster, scene: Scene, family: str
+) -> None:
+    if family == "IPv6":
+        cases.set_service_spec(
+            scene, clusterIP=WEB_IPV6, clusterIPs=[WEB_IPV6], ipFamilies=[family]
+        )
+        scene.change_pods(listens=[("::", 8080, "tcp")])
+    cases.between_nodes(scene, TOO_LARGE_FOR_N3)
+
+    with cluster.running(scene):
+        line, _ = explain(cluster, FROM_POD)
+
+    assert "connections pass" not in line
+    assert "small packets pass, but those of 1450 bytes don't" in line
+
+
+def test_a_route_with_a_lower_mtu_passes(cluster: OverlayCluster, scene: Scene) -> None:
+    route = "10.244.3.11 via 10.244.3.0 dev flannel.1 onlink"
+    scene.commands.append((1, f"ip route add {route} mtu 1350", f"ip route del {route}"))
+    cases.between_nodes(scene, TOO_LARGE_FOR_N3)
+
+    with cluster.running(scene):
+        assert explain(cluster, FROM_POD) == ("connections pass on n1", 0)
+
+
+@both_modes
+def test_a_named_pod_that_is_not_on_its_node_is_untested(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    scene.change_pods("client", status={"podIPs": [{"ip": "10.244.1.99"}]})
+
+    with cluster.running(scene):
+        line, status = explain(cluster, FROM_POD)
+
+    cause = "no probes were sent as 10.244.1.99: 10.244.1.99 does not respond on cni0"
+    assert (line, status) == (f"pod client could not be tested: {cause}", 2)
+
+
+def test_the_node_says_first_that_it_tested_no_path(cluster: OverlayCluster, scene: Scene) -> None:
+    with cluster.running(scene):
+        result = run_onenth(cluster.host(1), "explain", WEB, "--connect", "--from=10.244.1.99")
+
+    assert result.stdout.startswith("No path could be tested: no probes were sent as 10.244.1.99")
+    assert result.returncode == 2
