@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.diagnostics.testbed.testbed import Testbed
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,3 +21,10 @@ def node(
     with Testbed(pods=3) as testbed:
         testbed.serve()
         yield Node(testbed, request.param, tmp_path_factory.mktemp("node"))
+
+
+@pytest.fixture(name="cluster", scope="module")
+def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
+    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.build()
+        yield cluster

@@ -14,27 +14,19 @@ import pytest
 from agent.addresses import Family
 from agent.diagnostics.top.failover import ejected_endpoints
 from tests.support.kubectl_onenth import cases
-from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import ANY, WEB_IP, WEB_IPV6, Scene, node_ip
 from tests.support.netns.forked import run_onenth
 from tests.support.wait import until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 FROM_POD = "--from=pod/client"
 WEB = f"{WEB_IP}:80"
 NO_ROUTE_IN_POD = "the pod's own packets to cluster IPs don't reach its node"
 TOO_LARGE_FOR_N3 = "oifname n3 meta length > 1400"
 both_modes = pytest.mark.parametrize("scene", ["iptables", "nftables"], indirect=True)
-
-
-@pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
-    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.build()
-        yield cluster
 
 
 @pytest.fixture(name="scene")

@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 
 from tests.support.kubectl_onenth import cases
-from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import ANY, EXTERNAL, WEB_IP, Scene, ScenePod, node_ip
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 FROM_POD = "svc/web --from=pod/client"
 FROM_OUTSIDE = f"ext {node_ip(1)}:30080"
@@ -154,13 +153,6 @@ SETUPS = [
     Setup(replies_are_not_tracked, "timeout", "the reply comes from 10.244.", arguments=FROM_POD),
     Setup(transparent_proxy_takes_the_probe, "timeout", "to the node instead", arguments=FROM_POD),
 ]
-
-
-@pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
-    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.build()
-        yield cluster
 
 
 @pytest.mark.parametrize("setup", SETUPS, ids=lambda setup: setup.set_up.__name__)

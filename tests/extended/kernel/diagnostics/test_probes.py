@@ -13,7 +13,6 @@ import pytest
 
 from tests.extended.kernel.diagnostics.queue_program import QUEUE, queue_program
 from tests.support.kubectl_onenth import cases
-from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import (
     ANY,
@@ -26,7 +25,7 @@ from tests.support.kubectl_onenth.scene import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 PASSES = "connections pass"
 #: The arguments to ``explain`` for each client, and the address that the real client connects to.
@@ -246,13 +245,6 @@ BLIND_SPOTS = {
     ),
 }
 SET_UPS = [("iptables", "nft"), ("iptables", "legacy"), ("nftables", "nft")]
-
-
-@pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
-    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.build()
-        yield cluster
 
 
 @pytest.fixture(name="scene", params=SET_UPS, ids="-".join)

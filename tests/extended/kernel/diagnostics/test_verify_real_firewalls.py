@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.kubectl_onenth import cases
-from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import NODES, WEB_IP, Scene, node_ip
 from tests.support.netns.forked import run_onenth
@@ -21,6 +20,8 @@ from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors, Networ
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"
@@ -30,13 +31,6 @@ CAUSES = {
     "firewalld": "rejected by inet firewalld ",
     "ufw": "dropped by the policy of filter ",
 }
-
-
-@pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
-    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.build()
-        yield cluster
 
 
 @contextlib.contextmanager
