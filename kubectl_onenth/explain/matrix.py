@@ -139,7 +139,7 @@ def _choices(
 def _connecting_node(facts: Facts, endpoint: ServiceEndpoint, fallback: str) -> str:
     """Return the endpoint's own node, or ``fallback`` if probes may not reach it."""
     node = facts.nodes.get(endpoint.node)
-    if node and not node.is_unsupported:
+    if node and not (node.is_unsupported or node.has_kube_proxy):
         return node.name
     return fallback if _is_far(endpoint) else ""
 

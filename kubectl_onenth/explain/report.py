@@ -156,8 +156,12 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
     """Build the report. ``conclusions`` must be ordered by severity."""
     sections = [*_rule_sections(facts), _probe_section(facts), _connection_section(facts)]
     responses = facts.evidence.responses.items()
-    verdict = _verdict(facts, conclusions)
-    verdict, result, unchecked = assess(verdict, responses, has_faults=has_fault(conclusions))
+    verdict, result, unchecked = assess(
+        _verdict(facts, conclusions),
+        responses,
+        has_faults=has_fault(conclusions),
+        needs_all_nodes=not any(node.name in facts.evidence.reports for node in facts.client_nodes),
+    )
     is_untested = any(each.severity is Severity.UNTESTED for each in conclusions)
     return ExplainReport(
         verdict,

@@ -15,6 +15,9 @@ from tests.support.kubectl_onenth.plugin import (
     web_objects,
     with_rules,
 )
+from tests.support.kubectl_onenth.shop import CONNECTING, dns_service, server, service
+
+ON_NODE_2 = "on node-2, Services are handled by kube-proxy"
 
 
 def kube_proxy(node, *, label="k8s-app", namespace="kube-system", is_ready=True):
@@ -65,3 +68,27 @@ def test_verifying_only_nodes_with_kube_proxy_is_no_pass(cluster):
     cluster.reset([FakeNode("a", with_rules()), FakeNode("b", None)], kube_proxy("b"))
 
     assert kubectl_onenth(cluster, "verify", "--node=b").exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "verdict"),
+    [
+        ("", f"{ON_NODE_2}; otherwise the rules are up to date; 1 node runs kube-proxy"),
+        ("--connect", f"{ON_NODE_2}; otherwise connections pass; 1 node runs kube-proxy"),
+        ("--connect --from=pod/client", "connections pass on node-1"),
+    ],
+)
+def test_explain_answers_for_the_nodes_that_have_an_agent(shop, options, verdict):
+    shop.nodes[1].run = None
+    shop.dns = dns_service(server(1, "kube-system"))
+
+    assert shop.explain(f"svc/web {options}", *service(), kube_proxy("node-2")) == (verdict, 0)
+
+
+def test_explain_cannot_test_a_client_on_a_node_with_kube_proxy(shop):
+    shop.nodes[0].run = None
+
+    verdict, status = shop.explain(CONNECTING, *service(), kube_proxy("node-1"))
+
+    cause = "on node-1, Services are handled by kube-proxy"
+    assert (verdict.startswith(f"pod client could not be tested: {cause}"), status) == (True, 2)
