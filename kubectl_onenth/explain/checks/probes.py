@@ -64,6 +64,8 @@ def untested(facts: Facts, others: Sequence[Conclusion]) -> Iterator[Conclusion]
         if any(map(facts.is_outside_source_ranges, facts.destinations)):
             causes.append("loadBalancerSourceRanges admits only some clients (use --from IP)")
         cause = [*causes, *(other.text for other in others), cause][0]
+    elif egress := facts.egress_policies(pod):
+        cause += f"; {policy_list(egress)} the pod, and may deny its traffic"
     subject = f"pod {pod.name} could not" if pod else "no path could"
     yield Conclusion(f"{subject} be tested: {cause}", severity=Severity.UNTESTED)
 

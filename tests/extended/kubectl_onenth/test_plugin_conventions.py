@@ -42,7 +42,8 @@ WITHOUT_LINUX = """
 import os, select, socket, sys
 class LinuxOnly:
     def find_spec(self, name, path, target=None):
-        if name in ("iptc", "pyroute2", "agent.linux.netlink", "agent.failover.kernel", "agent.modes"):
+        modules = "agent.linux.netlink", "agent.failover.kernel", "agent.modes"
+        if name in ("iptc", "pyroute2", *modules):
             raise ModuleNotFoundError(name)
 sys.meta_path.insert(0, LinuxOnly())
 for module, names in {

@@ -449,9 +449,9 @@ def netpol_ingress_deny(scene: Scene) -> None:
     BLIND,
     "timeout",
     FROM_FRONT,
-    "NetworkPolicy front/egress selects pod client, and may deny its traffic",
+    "NetworkPolicy front/egress selects the pod, and may deny its traffic",
     client="client web.shop:80",
-    status=0,
+    status=2,
 )
 def netpol_egress_deny(scene: Scene) -> None:
     """An egress policy in the client's namespace allows only DNS."""
@@ -763,7 +763,11 @@ def ok_publish_not_ready(scene: Scene) -> None:
     scene.change_pods(is_ready=False, listens=[(ANY, 7000, "tcp")])
 
 
-@healthy(BLIND, ALL_WORK, shows="not currently serving these ports: pods starting, stopping.")
+@healthy(
+    BLIND,
+    "in progress, and removes pod stopping; otherwise connections pass",
+    shows="not currently serving these ports: pods starting, stopping.",
+)
 def ok_rollout_in_progress(scene: Scene) -> None:
     """Starting, terminating and completed pods are harmless while two ready pods get traffic."""
     labels, deleted = {"app": "web"}, {"deletionTimestamp": "2026-01-31T12:00:00Z"}
