@@ -135,11 +135,12 @@ def test_verify_reports_a_full_session_affinity_list(node: Node, tmp_path: Path)
         assert "affinity" not in node.onenth("verify").stderr
         node.namespace.call(remember_clients, 100)
 
-        (warning,) = json.loads(node.onenth("verify", "-ojson").stdout)["warnings"]
+        warning, *limitations = json.loads(node.onenth("verify", "-ojson").stdout)["warnings"]
     finally:
         agent.stop()
     assert warning.startswith("default/web: ")
     assert "the kernel remembers only 100 clients" in warning
+    assert all("failover is limited" in text for text in limitations)  # resets need NET_RAW too
 
 
 def remember_clients(count: int) -> None:
