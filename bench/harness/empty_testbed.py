@@ -198,6 +198,17 @@ class NoKernel:
         """Report that the table has no chains."""
         return set()
 
+    def use_counts(self, _table: str) -> dict[str, int]:
+        """Report that no chain is in use."""
+        return {}
+
+    def has_sets(self, _table: str) -> bool:
+        """Report that the table has no nftables sets."""
+        return False
+
+    def revision(self, _table: str) -> None:
+        """Report that the table's revision is unknown."""
+
     def read_chains(self, _table: str, _names: Collection[str]) -> dict[str, list[str]]:
         """Report that none of the chains exists."""
         return {}
