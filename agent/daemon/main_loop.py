@@ -84,7 +84,8 @@ class MainLoop:
         components.controller.step()
         components.failover.step()
         components.reporting.health.step()
-        components.reporting.reporter.step(components.cleaners)
+        unbound_ports = components.reporting.health_ports.failed
+        components.reporting.reporter.step(components.cleaners, unbound_ports)
         components.full_audit.step()
         components.reporting.recorder.retry(components.reporting.reporter.is_current)
         if components.controller.ready:

@@ -128,6 +128,15 @@ class ProxyCondition(Condition):
         detail="{services}: {effect}",
         message="pods are not recognized, which affects Local Services",
     )
+    HEALTH_CHECK_PORT_UNBOUND = Declaration(
+        reason="HealthCheckPortUnbound",
+        summary="Some health check node ports cannot be bound: load balancers may skip this node",
+        impact=Impact.NOTE,
+        label="health port",
+        detail="{service} cannot use port {port}: {error}",
+        message="cannot bind health check node port, retrying",
+        level="error",
+    )
     UNUSED_FAMILY_FAILING = Declaration(
         reason="UnusedFamilyFailing",
         summary="Healthy: {family} syncs are failing, but no Service has an {family} address",

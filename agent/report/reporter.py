@@ -32,7 +32,7 @@ from agent.report.summary import summarize
 from agent.report.sync_reporter import SyncReporter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from agent.linux.worker import Worker
     from agent.proxy.cluster.event_recorder import NodeEvent
@@ -121,12 +121,25 @@ class Reporter:
             ):
                 reporter.observe(event)
 
-    def step(self, cleaners: Iterable[Worker]) -> None:
-        """Look for the conditions that no event announces, so that they are logged in time."""
+    def step(self, cleaners: Iterable[Worker], unbound: Mapping[Listener, str]) -> None:
+        """Look for the conditions that no event announces, so that they are logged in time.
+
+        ``unbound`` has the error for each health check node port that can't be bound.
+        """
         errors = [error for cleaner in cleaners for error in cleaner.lasting_errors()]
         cases = {error: {"error": error} for error in errors}
+        ports = {
+            f"{service} {address}:{port}": {
+                "service": str(service),
+                "port": port,
+                "address": address,
+                "error": error,
+            }
+            for (service, address, port), error in unbound.items()
+        }
         with self._lock:
             self._conditions.set(ProxyCondition.CONNTRACK_CLEANUP_FAILING, cases)
+            self._conditions.set(ProxyCondition.HEALTH_CHECK_PORT_UNBOUND, ports)
             self._check_health()
 
     def is_current(self, event: NodeEvent) -> bool:
@@ -136,17 +149,9 @@ class Reporter:
         return self._service_events.is_current(event)
 
     def port_failed(self, port: Listener, reason: str) -> None:
-        """Report a health check node port that cannot be bound. Called by the serving thread."""
+        """Tell a Service that its health check node port can't be bound. Any thread may call."""
         self.metrics.health_check_port_failures.inc()
         with self._lock:
-            self._journal.record(
-                log.error,
-                "cannot bind health check node port, retrying",
-                service=str(port.service),
-                port=port.port,
-                address=port.address,
-                error=reason,
-            )
             if port.service is not None:
                 note = (
                     f"cannot bind health check node port {port.port} on node {self.node},"

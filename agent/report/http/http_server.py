@@ -88,9 +88,8 @@ class HttpThread:
         self.log = logs.get(component=name)
         self._on_failure = on_failure or self._log_failure
         self.sockets: dict[Listener, socket.socket] = {}
-        self.failed: dict[
-            Listener, str
-        ] = {}  # the error for each port that currently can't be bound
+        #: The error for each port that can't be bound. Never mutated, as other threads read it.
+        self.failed: Mapping[Listener, str] = {}
         self.bind_failures = 0  # total failed bind attempts, including retries
         self._limits = limits or Limits()
         self._responder = Responder(name, self._limits.seconds)
@@ -150,22 +149,22 @@ class HttpThread:
         for listener in self.sockets.keys() - admitted:
             self._close(listener)  # before binding, as another Service may be reusing the port
 
-        previously_failed = self.failed
-        self.failed = {}
+        failed = {}
         for listener in sorted(handlers.keys() - self.sockets.keys()):
             try:
                 sock = _open_admitted(listener, admitted)
             except OSError as error:
                 self.bind_failures += 1
-                self.failed[listener] = error.strerror or str(error)
-                if listener not in previously_failed:
-                    self._on_failure(listener, self.failed[listener])
+                failed[listener] = error.strerror or str(error)
+                if listener not in self.failed:
+                    self._on_failure(listener, failed[listener])
                 continue
-            if listener in previously_failed:
+            if listener in self.failed:
                 self.log.info("address bound", address=f"{listener.address}:{listener.port}")
             self.sockets[listener] = sock
             self._handlers[sock] = handlers[listener]
             self._pool.add_port(sock)
+        self.failed = failed
 
         if self._retry is not None:
             self._retry.cancel()

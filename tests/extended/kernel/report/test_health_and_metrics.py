@@ -108,6 +108,9 @@ def test_health_check_port_in_use_is_reported_and_retried(host: Host) -> None:
         reason = "FailedToStartServiceHealthcheck"
         event = until(lambda: [e for e in host.api.events if e["reason"] == reason])[0]
         failing = agent.metric("onenth_health_check_ports_failing")
+        condition = agent.metric(
+            "onenth_condition", reason="HealthCheckPortUnbound", degrades="false"
+        )
         fine = health_check(host, number=HEALTH_PORT + 1).status
     until(lambda: health_check(host).status == 200, what=agent.recent_log)
 
@@ -115,7 +118,7 @@ def test_health_check_port_in_use_is_reported_and_retried(host: Host) -> None:
     assert event["type"] == "Warning"
     assert "default/local" in event["note"]
     assert str(HEALTH_PORT) in event["note"]
-    assert failing == 1
+    assert failing == condition == 1
     assert fine == 200
     assert agent.metric("onenth_health_check_ports_failing") == 0
     assert agent.metric("onenth_health_check_ports_open") == 2

@@ -89,7 +89,7 @@ def test_failed_scans_are_a_condition_only_while_they_persist(monkeypatch):
     def conditions_after(seconds):
         harness.clock.now += seconds
         harness.cleaner.step()
-        reporter.step([harness.cleaner])
+        reporter.step([harness.cleaner], {})
         return [(each.reason, *each.details) for each in reporter.status().conditions]
 
     harness.is_readable = False
