@@ -413,7 +413,7 @@ class Metrics(MetricSet):
     def _declare_agent(self) -> None:
         self.build_info = self._gauge(
             "onenth_build_info",
-            "Always 1, labeled with the onenth and Python versions.",
+            "Always 1, labeled with onenth's version and commit, and Python's version.",
             version=(),
             python=(),
         )

@@ -23,6 +23,7 @@ from string import Template
 from typing import TYPE_CHECKING
 
 from agent import __version__
+from agent.build import COMMIT_FILE, commit
 from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run, wait_for
 from tests.support import programs
@@ -69,6 +70,8 @@ class DocsRunner:
         for name in run("git", "ls-files", cwd=ROOT).stdout.splitlines():
             (directory / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, directory / name)
+        # The copy has no git repository, but its image replaces the one that other tests use.
+        (directory / COMMIT_FILE.relative_to(ROOT)).write_text(commit(), "ascii")
         self.directory = directory
         self.nodes: tuple[str, ...] = NODES
         self.passed: list[str] = []
