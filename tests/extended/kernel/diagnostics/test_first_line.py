@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FROM_POD = "--from=pod/client"
 WEB = f"{WEB_IP}:80"
-NO_ROUTE_IN_POD = "the pod's own packets to cluster IPs don't reach its node"
+NO_ROUTE_IN_POD = "the pod's packets to cluster IPs don't reach its node"
 TOO_LARGE_FOR_N3 = "oifname n3 meta length > 1400"
 both_modes = pytest.mark.parametrize("scene", ["iptables", "nftables"], indirect=True)
 

@@ -206,12 +206,15 @@ TRIALS = DUAL_STACK_TRIALS | {
     ),
     "ingress-hook": Trial(
         "timeout",
-        "on n1: taken before netfilter saw them",
+        "could not be tested: taken before netfilter saw them",
         other_table(
             "chain in { type filter hook ingress device veth11 priority 0; tcp dport 80 drop; };",
             "netdev",
         ),
-        status=0,
+        status=2,
+    ),
+    "rules-inside-the-client": Trial(
+        "timeout", "check its routes and rules", set_up=filter_inside_client, status=2
     ),
     "syn-needs-mss": Trial(
         "works",
@@ -238,10 +241,6 @@ BLIND_SPOTS = {
             status=0,
         ),
         "the outside address is made up (use --from IP). The rule: -A PREROUTING -s 203.0.113.0/24",
-    ),
-    "rules-inside-the-client": (
-        Trial("timeout", PASSES, set_up=filter_inside_client, status=0),
-        "rules inside the client",
     ),
 }
 SET_UPS = [("iptables", "nft"), ("iptables", "legacy"), ("nftables", "nft")]
