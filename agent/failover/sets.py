@@ -109,7 +109,7 @@ STALLED = DynamicSet("stalled", 130)
 DIRECT_REPLY = DynamicSet("direct-reply", 60)
 RESET_ANSWERED = DynamicSet("reset-answered", 3)
 INVALID_TCP = DynamicSet("invalid-tcp", 60)
-INVALID_OTHER = DynamicSet("invalid-other", 60)
+INVALID_OTHER = DynamicSet("invalid-other", INVALID_TCP.seconds)
 
 #: The sets that count each destination's failed connections. Each has an overflow counter.
 TALLIES = {reason: f"tally-{reason}".replace("_", "-") for reason in Reason}

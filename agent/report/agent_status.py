@@ -12,7 +12,7 @@ import msgspec
 
 from agent.addresses import Family, split_endpoint
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
-from agent.proxy.state.failures import Reason
+from agent.proxy.state.failures import InvalidFlow, Reason
 from agent.proxy.state.model import DetectLocal, NodeConfig
 
 if TYPE_CHECKING:
@@ -231,18 +231,6 @@ class FailingService(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.service} {self.port}: {self.reason}, {self.connections:,} since {self.since}"
-
-
-class InvalidFlow(msgspec.Struct, frozen=True):
-    """A flow that has sent packets which conntrack considers invalid, the ``last`` at this time."""
-
-    source: str
-    destination: str
-    packets: int
-    last: str
-
-    def __str__(self) -> str:
-        return f"{self.source} to {self.destination}: {self.packets:,}, last at {self.last}"
 
 
 class Status(msgspec.Struct, frozen=True, rename="camel"):

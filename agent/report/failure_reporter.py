@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import heapq
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.proxy.state.failures import MAX_INVALID_FLOWS, Reason
+from agent.proxy.state.failures import Reason, latest_flows
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
-from agent.report.agent_status import FailingService, InvalidFlow, rfc3339
+from agent.report.agent_status import FailingService, rfc3339
 from agent.report.outages import QUIET_SECONDS, Outages
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.addresses import Family
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.failures import Failure, InvalidPackets
+    from agent.proxy.state.failures import Failure, InvalidFlow
     from agent.report.health import HealthState
     from agent.report.outages import Series
     from agent.report.outputs import Outputs
@@ -39,26 +37,16 @@ class FailureReporter:
         self._out = outputs
         self._names_services = names_services
         self._outages = Outages(health.monotonic)
-        self._announced: dict[Key | None, Series] = {}
-        self._invalid: dict[Family, Sequence[InvalidPackets]] = {}
+        self._invalid: dict[Family, Sequence[InvalidFlow]] = {}
 
     def observe(self, event: events.SyncEvent) -> None:
         """Record new failures, and announce each outage once it has lasted a while."""
         if not isinstance(event, events.FailuresCounted):
             return
         self._invalid[event.family] = event.invalid_flows
-        self._announced = {
-            key: each for key, each in self._announced.items() if self.is_failing(key)
-        }
         for failure, series in self._outages.add(event.counts).items():
             if failure.service.name and failure.reason is not Reason.RECOVERED:
-                self._announced[failure.service] = series
                 self._announce(failure, self._describe(failure, series))
-
-    def is_failing(self, service: Key | None) -> bool:
-        """Return whether the outage that was last announced for a Service is still going on."""
-        series = self._announced.get(service)
-        return series is not None and self._health.monotonic() - series.last <= QUIET_SECONDS
 
     def measure(self) -> dict[tuple[str, ...], float]:
         """Return the series of ``onenth_service_failures_total``."""
@@ -84,11 +72,9 @@ class FailureReporter:
 
     def invalid_flows(self) -> tuple[InvalidFlow, ...]:
         """Return the flows that sent the latest invalid packets, within the last minute."""
-        start = self._health.monotonic() - QUIET_SECONDS
-        flows = (flow for each in self._invalid.values() for flow in each if flow.last_at > start)
-        return tuple(
-            InvalidFlow(flow.source, flow.destination, flow.packets, self._timestamp(flow.last_at))
-            for flow in heapq.nlargest(MAX_INVALID_FLOWS, flows, key=lambda flow: flow.last_at)
+        start = rfc3339(self._health.wall() - QUIET_SECONDS)
+        return latest_flows(
+            flow for each in self._invalid.values() for flow in each if flow.last > start
         )
 
     def _announce(self, failure: Failure, outage: FailingService) -> None:
@@ -102,12 +88,15 @@ class FailureReporter:
             since=outage.since,
         )
         note = (
-            f"connections to {outage.port} through node {self._node}, and possibly others, have"
-            f" been failing since {outage.since} ({outage.reason});"
+            f"connections to {outage.port} through node {self._node}, and possibly others, started"
+            f" failing at {outage.since} ({outage.reason});"
             f" 'kubectl onenth explain svc/{failure.service.name} -n {failure.service.namespace}'"
             " looks for the cause"
         )
-        self._out.service_events.connections_failing(failure, note)
+        problem = f"{outage.port} {outage.reason}"
+        self._out.service_events.failed_on_node(
+            failure.service, "ConnectionsFailing", note, problem
+        )
 
     def _describe(self, failure: Failure, series: Series) -> FailingService:
         now = self._health.monotonic()
@@ -118,10 +107,7 @@ class FailureReporter:
             port=failure.port or "*",
             reason=failure.reason.value,
             connections=series.count,
-            since=self._timestamp(series.since),
+            since=rfc3339(self._health.wall() - (now - series.since)),
             age=round(now - series.since),
             idle=round(now - series.last),
         )
-
-    def _timestamp(self, monotonic: float) -> str:
-        return rfc3339(self._health.wall() - (self._health.monotonic() - monotonic))

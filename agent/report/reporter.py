@@ -27,7 +27,7 @@ from agent.report.journal import Journal
 from agent.report.node_reporter import NodeReporter
 from agent.report.object_reporter import ObjectReporter
 from agent.report.outputs import Outputs
-from agent.report.service_events import CONNECTIONS_FAILING, ServiceEvents
+from agent.report.service_events import ServiceEvents
 from agent.report.summary import summarize
 from agent.report.sync_reporter import SyncReporter
 
@@ -144,8 +144,6 @@ class Reporter:
 
     def is_current(self, event: NodeEvent) -> bool:
         """Return whether a Service still needs an Event. Call this only from the main loop."""
-        if event.reason == CONNECTIONS_FAILING and not self._failures.is_failing(event.service):
-            return False
         return self._service_events.is_current(event)
 
     def port_failed(self, port: Listener, reason: str) -> None:

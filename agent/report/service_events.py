@@ -21,14 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.failures import Failure
     from agent.proxy.state.services import Problem
     from agent.proxy.state.store import Store
 
-CONNECTIONS_FAILING = "ConnectionsFailing"
 _TOO_LARGE = "ServiceTooLarge"
 _SYNC = "Sync"
-_CONNECT = "Connect"
 _IP = re.compile(r"[0-9]+(\.[0-9]+){3}|[0-9a-f]*(:[0-9a-f]*){2,7}")
 
 
@@ -73,25 +70,21 @@ class ServiceEvents:
                 self._oversized[key] = msgspec.structs.replace(event, uid=uid)
                 self._create_event(self._oversized[key])
 
-    def failed_on_node(self, key: Key, reason: str, note: str) -> None:
+    def failed_on_node(self, key: Key, reason: str, note: str, problem: str = "") -> None:
         """Post an Event about a failure that can occur on any number of nodes.
 
-        Each node has its own ``note``, so the failure only counts as new if the ports change.
+        Each node has its own ``note``, so the failure only counts as new if ``problem`` changes
+        or, without one, the ports.
         """
         record = self._record(key)
-        self._create_event(_event(record, reason, _SYNC, note, problem=_ports(record)))
-
-    def connections_failing(self, failure: Failure, note: str) -> None:
-        """Post an Event about an outage. All nodes post the same one for a port and a reason."""
-        record, problem = self._record(failure.service), f"{failure.port} {failure.reason}"
-        self._create_event(_event(record, CONNECTIONS_FAILING, _CONNECT, note, problem=problem))
+        self._create_event(_event(record, reason, _SYNC, note, problem=problem or _ports(record)))
 
     def is_current(self, event: NodeEvent) -> bool:
         """Return whether an Event that was posted earlier is still worth delivering."""
         record = self._store.get(event.service) if event.service else None
         if record is None or record.uid != event.uid:
             return False
-        if event.action in {_SYNC, _CONNECT}:  # a failure on a node is news even if it has passed
+        if event.action == _SYNC:  # a failure on a node is news even if it has passed
             return True
         return event in self._invalid.get(record.key, ()) or event == self._oversized.get(
             record.key

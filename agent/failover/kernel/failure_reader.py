@@ -5,7 +5,6 @@ Section 9 of ``table.nft`` does the counting. Its sets are empty while all Servi
 
 from __future__ import annotations
 
-import heapq
 import socket
 import time
 from collections import Counter
@@ -18,13 +17,14 @@ from agent.linux.netlink import PersistentSocket
 from agent.linux.nftables_sets import NftSet
 from agent.linux.worker import Worker
 from agent.proxy.state.destinations import Destinations
-from agent.proxy.state.failures import MAX_INVALID_FLOWS, Failure, InvalidPackets, Reason
+from agent.proxy.state.failures import Failure, InvalidFlow, Reason, latest_flows
 from agent.proxy.state.model import FAILOVER_TABLE
 from agent.proxy.sync.events import FailuresCounted
+from agent.report.agent_status import rfc3339
 from agent.text import batched
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from agent.addresses import Family
     from agent.failover.sets import SetKey
@@ -81,7 +81,7 @@ class FailureReader(Worker):
 
         # Read everything before advancing a tally, so that a failed read loses no count.
         readings = {each: self._read(sets.TALLIES[each], str, int, bytes) for each in Reason}
-        invalid = heapq.nlargest(MAX_INVALID_FLOWS, self._invalid(), key=lambda flow: flow.last_at)
+        invalid = latest_flows(self._invalid())
         if self._table_handle() != handle:  # the readings may be from the next table
             return _PERIOD_SECONDS
 
@@ -94,7 +94,7 @@ class FailureReader(Worker):
             self._submit_gradually(counts, invalid)
         return _PERIOD_SECONDS
 
-    def _submit_gradually(self, counts: Counter[Failure], invalid: list[InvalidPackets]) -> None:
+    def _submit_gradually(self, counts: Counter[Failure], invalid: Sequence[InvalidFlow]) -> None:
         """Submit the worst first, since there may not be room to name all of the Services."""
         for batch in list(batched(counts.most_common(), _FAILURES_PER_EVENT)) or [[]]:
             self._submit(FailuresCounted(self._family, dict(batch), invalid))
@@ -109,15 +109,18 @@ class FailureReader(Worker):
         port = destination.port
         return Failure(port.service, f"{port.port}/{port.protocol.upper()}", reason, port.name)
 
-    def _invalid(self) -> Iterator[InvalidPackets]:
-        tcp, other = sets.INVALID_TCP, sets.INVALID_OTHER
-        for key, (packets, expires_at) in self._read(tcp.name, str, int, str, int).items():
+    def _invalid(self) -> Iterator[InvalidFlow]:
+        # A packet sets its element to expire a whole timeout later.
+        offset = time.time() - time.monotonic() - sets.INVALID_TCP.seconds
+        for key, (packets, expires_at) in self._read(
+            sets.INVALID_TCP.name, str, int, str, int
+        ).items():
             source, destination = (
                 f"{bracketed(str(ip))}:{port}" for ip, port in (key[:2], key[2:])
             )
-            yield InvalidPackets(source, destination, packets, expires_at - tcp.seconds)
-        for key, (packets, expires_at) in self._read(other.name, str, str).items():
-            yield InvalidPackets(str(key[0]), str(key[1]), packets, expires_at - other.seconds)
+            yield InvalidFlow(source, destination, packets, rfc3339(expires_at + offset))
+        for key, (packets, expires_at) in self._read(sets.INVALID_OTHER.name, str, str).items():
+            yield InvalidFlow(str(key[0]), str(key[1]), packets, rfc3339(expires_at + offset))
 
     def _read(self, name: str, *fields: type) -> dict[SetKey, Counted]:
         with self._socket as sock:

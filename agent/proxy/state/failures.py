@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import enum
+import heapq
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
 
 if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Key
+    from collections.abc import Iterable
 
-#: How many of the flows that most recently sent invalid packets are reported.
-MAX_INVALID_FLOWS = 5
+    from agent.proxy.cluster.objects import Key
 
 
 class Reason(enum.StrEnum):
@@ -38,14 +40,21 @@ class Failure:
     target: str = field(default="", compare=False)
 
 
-class InvalidPackets(NamedTuple):
-    """A flow whose packets conntrack considers invalid.
+class InvalidFlow(msgspec.Struct, frozen=True):
+    """A flow whose packets conntrack considers invalid, the ``last`` at this RFC 3339 time.
 
-    ``source`` and ``destination`` are ``ip:port`` for TCP, and IPs for other protocols. ``last_at``
-    is the monotonic time of the latest packet.
+    ``source`` and ``destination`` are ``ip:port`` for TCP, and IPs for other protocols.
     """
 
     source: str
     destination: str
     packets: int
-    last_at: float
+    last: str
+
+    def __str__(self) -> str:
+        return f"{self.source} to {self.destination}: {self.packets:,}, last at {self.last}"
+
+
+def latest_flows(flows: Iterable[InvalidFlow]) -> tuple[InvalidFlow, ...]:
+    """Return the five flows that most recently sent an invalid packet."""
+    return tuple(heapq.nlargest(5, flows, key=lambda flow: flow.last))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from agent.proxy.cluster.objects import Key, Kind
     from agent.proxy.state.destinations import DestinationChange, Destinations
     from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
-    from agent.proxy.state.failures import Failure, InvalidPackets, Reason
+    from agent.proxy.state.failures import Failure, InvalidFlow, Reason
     from agent.proxy.state.model import NodeConfig
     from agent.proxy.state.node import NodeInfo
     from agent.proxy.state.services import Problem
@@ -260,7 +260,7 @@ class FailuresCounted(NamedTuple):
 
     family: Family
     counts: Mapping[Failure, int]
-    invalid_flows: Sequence[InvalidPackets] = ()
+    invalid_flows: Sequence[InvalidFlow] = ()
 
 
 class ConnectionsReset(NamedTuple):

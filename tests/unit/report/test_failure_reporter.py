@@ -7,9 +7,10 @@ import pytest
 from agent.addresses import Family
 from agent.cli.status import as_text
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.failures import Failure, InvalidPackets, Reason
+from agent.proxy.state.failures import Failure, InvalidFlow, Reason
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import FailoverChecked, FailuresCounted
+from agent.report.agent_status import rfc3339
 from tests.support import decoded
 from tests.support.report.reporting_harness import ReportingHarness
 
@@ -136,13 +137,6 @@ def test_all_nodes_give_the_event_the_same_name() -> None:
     assert len(identities) == 1
 
 
-def test_undelivered_event_is_dropped_when_the_outage_ends(harness: Harness) -> None:
-    harness.fail(failure(), seconds=30)
-    assert harness.reporter.is_current(harness.notices[0])
-    harness.now += 61
-    assert not harness.reporter.is_current(harness.notices[0])
-
-
 def test_failing_service_does_not_change_the_health(harness: Harness) -> None:
     before = harness.status
     harness.fail(failure(), seconds=60)
@@ -161,8 +155,9 @@ def test_status_says_that_nothing_is_counted_without_a_table(harness: Harness) -
 
 
 def test_status_lists_the_five_latest_invalid_flows_for_a_minute(harness: Harness) -> None:
+    now = harness.reporter.health.wall()
     for family, ages in ((Family.V4, (1, 3, 5, 7)), (Family.V6, (2, 4, 6))):
-        flows = [InvalidPackets(f"from-{age}", "to", 1, harness.now - age) for age in ages]
+        flows = [InvalidFlow(f"from-{age}", "to", 1, rfc3339(now - age)) for age in ages]
         harness.publish(FailuresCounted(family, {}, flows))
 
     assert [flow.source for flow in harness.status.invalid_flows] == [
