@@ -49,6 +49,7 @@ class _FamilyState:
     status: FamilyStatus
     local_services: LocalServices
     reasons: Counter[str] = field(default_factory=Counter)  # why the next sync is needed
+    failure: dict[str, object] = field(default_factory=dict)  # the last sync's, as log fields
     has_failed_check: bool = False  # since the last audit that succeeded
     size_limit_logged: bool = False  # the "transaction too large" warning has been logged
 
@@ -73,14 +74,13 @@ class SyncReporter:
             case events.ObjectsChanged():
                 self._objects_changed(event)
             case events.ListChecked(kind) if kind in self._unlisted:
-                self._unlisted.remove(kind)
-                for state in self._families.values():
-                    state.reasons["initial list"] += 1
-                self._out.record(log.info, "initial list complete", kind=kind.value)
+                self._first_listed(kind)
             case events.NodeConfigChanged(view):
                 self._families[view.family].reasons["node settings changed"] += 1
             case events.EjectionChanged(family):
                 self._families[family].reasons["ejected nodes changed"] += 1
+            case events.SyncRequested(family, has_services):
+                self._report_failure(family, has_services=has_services)
             case events.Synced():
                 self._synced(event)
             case events.SyncFailed():
@@ -89,6 +89,12 @@ class SyncReporter:
                 self._audited(event)
             case events.AuditFailed():
                 self._audit_failed(event)
+
+    def _first_listed(self, kind: Kind) -> None:
+        self._unlisted.remove(kind)
+        for state in self._families.values():
+            state.reasons["initial list"] += 1
+        self._out.record(log.info, "initial list complete", kind=kind.value)
 
     def _objects_changed(self, event: events.ObjectsChanged) -> None:
         self._out.metrics.changes[event.kind].inc(event.number)
@@ -129,6 +135,7 @@ class SyncReporter:
         state.status.last_sync = rfc3339(now)
         state.status.failures = 0
         state.status.sync_error = ""
+        state.failure = {}
         self._out.conditions.set(ProxyCondition.SYNC_FAILING, {}, family)
         self._out.conditions.set(ProxyCondition.UNUSED_FAMILY_FAILING, {}, family)
         statistics = self._statistics[family] = event.syncer.statistics()
@@ -202,7 +209,7 @@ class SyncReporter:
         why = self._sync_reasons(family)
         state.reasons["last sync failed"] += 1
         state.status.sync_error = str(error)[:MAX_ERROR_CHARS]
-        state.status.failures = failures = state.status.failures + 1
+        state.status.failures += 1
         has_services = self._health.families[family].has_services
         if has_services and family in self._health.overdue_families():
             # Leave out the error, which can quote the rules of any namespace's Service.
@@ -216,11 +223,7 @@ class SyncReporter:
         if isinstance(error, RestoreError):
             details = {"error_kind": error.kind.value, "table": error.table, "rule": error.rule}
             details["service"] = error.service
-        if not has_services:
-            details["effect"] = f"none while no Service has an {family.value} address"
-            details["remedy"] = family_remedy(family.value)
-
-        case = {
+        state.failure = {
             "full": event.full,
             "why": why,
             "error": state.status.sync_error,
@@ -228,7 +231,20 @@ class SyncReporter:
             "retry_seconds": round(event.retry_seconds, 2),
             **{name: value for name, value in details.items() if value},
         }
+        self._report_failure(family, has_services=has_services)
+
+    def _report_failure(self, family: Family, *, has_services: bool) -> None:
+        """Report a failed sync by whether the family has Services, which can change any time."""
+        state = self._families[family]
+        if not state.failure:
+            return
+        case = dict(state.failure)
+        if not has_services:
+            case["effect"] = f"none while no Service has an {family.value} address"
+            case["remedy"] = family_remedy(family.value)
+
         # The case is logged whenever its name changes.
+        failures = state.status.failures
         name = f"{min(failures, _FIRST_FAILURES_LOGGED)} {failures // _FAILURES_PER_LOG_LINE}"
         in_use, unused = ({name: case}, {}) if has_services else ({}, {name: case})
         self._out.conditions.set(ProxyCondition.SYNC_FAILING, in_use, family)

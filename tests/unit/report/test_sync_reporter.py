@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from agent.proxy.cluster.objects import Kind, key_of
+from agent.proxy.cluster.source import Deleted
 from agent.report.agent_status import AgentState
 from tests.support import decoded as cluster
-from tests.support.fakes.controller_harness import V4, dual, upsert
+from tests.support.fakes.controller_harness import V4, V6, dual, upsert
 from tests.support.report.reporting_harness import ReportingHarness
 
 SYNC = "kubeproxy_sync_proxy_rules"
@@ -113,6 +115,27 @@ def test_a_failed_sync_and_its_retry_are_reported(harness: ReportingHarness) -> 
     accepted = next(entry for entry in harness.events("synced") if entry["family"] == "IPv4")
     assert set(accepted["why"]) == {"EndpointSlice changed", "last sync failed"}
     assert harness.status.families[0].failures == 0
+
+
+def test_the_first_service_of_a_failing_family_degrades_the_agent_before_the_next_retry() -> None:
+    harness = ReportingHarness()
+    harness.kernels[V6].fail_next(100)
+    harness.list_all()
+    assert harness.status.state is AgentState.HEALTHY
+
+    harness.handle(upsert(dual()))
+
+    assert [each.reason for each in harness.status.conditions] == ["SyncFailing"]
+
+
+def test_a_failing_family_that_loses_its_last_service_is_still_mentioned() -> None:
+    harness = ReportingHarness()
+    harness.kernels[V6].fail_next(100)
+    harness.list_all(dual("last"))
+
+    harness.handle(Deleted(Kind.SERVICE, key_of(dual("last"))))
+
+    assert [each.reason for each in harness.status.conditions] == ["UnusedFamilyFailing"]
 
 
 def test_a_quarantined_service_is_shown_in_status_metric_and_event(
