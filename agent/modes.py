@@ -49,9 +49,9 @@ def all_modes(config: Config, runner: Runner) -> Iterator[ProxyMode]:
     return (create(config, runner) for create in MODES.values())
 
 
-def installed_rules(config: Config, runner: Runner) -> list[InstalledRules]:
+def installed_rules(runner: Runner) -> list[InstalledRules]:
     """Return access to the rules that each proxy mode has on this node, without reading any."""
-    return [IptablesRules(config, runner), _LazyNftablesRules(runner)]
+    return [IptablesRules(runner), _LazyNftablesRules(runner)]
 
 
 class _LazyNftablesRules:

@@ -183,9 +183,7 @@ class Components:
             scheduler=SyncScheduler(periods, time.monotonic, cpu_seconds_with_children),
             triggers=PendingTriggerTimes(time.time()),
             takeover=Takeover(list_leftovers(config, family, runner)),
-            find_abandoned=functools.partial(
-                find_abandoned, installed_rules(config, runner), family
-            ),
+            find_abandoned=functools.partial(find_abandoned, installed_rules(runner), family),
             # iptables-legacy keeps no count of changes.
             foreign_commits=(
                 (lambda: None) if mode.backend() == "legacy" else self._ruleset.by_others

@@ -142,7 +142,7 @@ class Reporting:
 
     def _make_health(self, watchdog: Watchdog) -> HealthState:
         config, families = self._config, self._node.families
-        modes = installed_rules(config, SubprocessRunner())
+        modes = installed_rules(SubprocessRunner())
         health = HealthState(
             health_timeout(config),
             families,

@@ -286,7 +286,7 @@ def _leftovers(family: Family, mode: str, backend: str) -> Iterator[Finding]:
 
 
 def _open_loopback() -> Iterator[Finding]:
-    modes = installed_rules(default_config(), SubprocessRunner())
+    modes = installed_rules(SubprocessRunner())
     if routes_localnet() and not any(rules.has_loopback_guard() for rules in modes):
         yield Finding(
             kind=FindingKind.LOOPBACK_OPEN,

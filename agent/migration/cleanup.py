@@ -41,18 +41,18 @@ def clean(
 
     Raises:
         HostError: A privilege is missing, or neither iptables nor nft is installed.
+        KernelError: With ``only_leftovers``, the rules in use can't be identified.
     """
-    config = default_config()
     runner = SubprocessRunner()
-    _require_any_programs(all_modes(config, runner))
+    _require_any_programs(all_modes(default_config(), runner))
 
     results: list[CleanupResult] = []
     if not only_leftovers:
-        results += _clean_modes(installed_rules(config, runner), backend, dry_run=dry_run)
+        results += _clean_modes(installed_rules(runner), backend, dry_run=dry_run)
     if backend is None:
-        proxies = unused_proxies(config, runner) if only_leftovers else {Proxy.KUBE_PROXY}
+        proxies = unused_proxies(runner) if only_leftovers else {Proxy.KUBE_PROXY}
         for family in Family:
-            leftovers = list_unused(config, family, runner, proxies)
+            leftovers = list_unused(family, runner, proxies)
             results.append(leftovers.clean(family.value, dry_run=dry_run))
             failover = list_own_table(family, FAILOVER_TABLE, only_unused=only_leftovers)
             results.append(failover.clean(family.value, dry_run=dry_run))

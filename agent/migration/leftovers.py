@@ -35,7 +35,7 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
 
     When these leftovers are removed, IPVS virtual servers that still have connections are kept.
     """
-    modes = installed_rules(config, runner)
+    modes = installed_rules(runner)
 
     def read() -> Iterator[Leftover]:
         yield from ipvs.interface_leftovers(family, keep_connections=True)
@@ -47,14 +47,12 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
     return LeftoverList(read)
 
 
-def list_unused(
-    config: Config, family: Family, runner: Runner, proxies: Collection[Proxy]
-) -> LeftoverList:
+def list_unused(family: Family, runner: Runner, proxies: Collection[Proxy]) -> LeftoverList:
     """List the rules of the given proxies in all modes, plus the remains of IPVS mode.
 
     Unlike with ``list_leftovers``, removal doesn't wait for IPVS connections to finish.
     """
-    modes = installed_rules(config, runner)
+    modes = installed_rules(runner)
 
     def read() -> Iterator[Leftover]:
         yield from ipvs.interface_leftovers(family, keep_connections=False)
@@ -81,7 +79,7 @@ def list_own_table(family: Family, name: str, *, only_unused: bool = False) -> L
     return LeftoverList(read)
 
 
-def unused_proxies(config: Config, runner: Runner) -> set[Proxy]:
+def unused_proxies(runner: Runner) -> set[Proxy]:
     """Return the proxies whose rules ``onenth cleanup --leftovers`` removes.
 
     onenth's rules are only removed if another proxy is definitely serving the node. The same goes
@@ -90,11 +88,12 @@ def unused_proxies(config: Config, runner: Runner) -> set[Proxy]:
 
     Raises:
         HostError: A privilege is missing.
+        KernelError: The rules can't be read, so there is no telling which are in use.
     """
     kube_proxy = detect_kube_proxy()
     modes = {
         proxy: rules.mode
-        for rules in installed_rules(config, runner)
+        for rules in installed_rules(runner)
         for proxy in rules.proxies(tuple(Family))
     }
 

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.addresses import Family
-    from agent.proxy.config.settings import Config
 
 log = logs.get()
 
@@ -43,7 +42,7 @@ _IPVS_MIGRATION_EFFECTS = (
 )
 
 
-def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None:
+def warn_of_new_invalid_rule(families: Iterable[Family]) -> None:
     """Log a warning if onenth is replacing a kube-proxy that forwarded INVALID packets.
 
     Unless the ``tcp_be_liberal`` sysctl is set, onenth drops packets in conntrack state INVALID in
@@ -55,7 +54,7 @@ def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None
         return
 
     for family in families:
-        leftovers = list_unused(config, family, SubprocessRunner(), {Proxy.KUBE_PROXY})
+        leftovers = list_unused(family, SubprocessRunner(), {Proxy.KUBE_PROXY})
         # Ignore listing errors. The agent reports them later, when it removes kube-proxy's rules.
         with contextlib.suppress(LeftoverError):
             if names := leftovers.find():

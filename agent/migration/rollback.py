@@ -23,7 +23,6 @@ from agent.migration.kube_proxy_process import KubeProxyMode
 from agent.migration.kube_proxy_status import read_kube_proxy_status
 from agent.migration.leftovers import list_own_table
 from agent.modes import installed_rules
-from agent.proxy.config.click_options import default_config
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
 from agent.report.agent_socket import agent_is_running
@@ -84,7 +83,7 @@ def _require_kube_proxy(metrics_port: int) -> str:
     # them before it stopped. If kube-proxy is in iptables or IPVS mode, settle for rules that
     # either proxy could have written (Proxy.EITHER), since both use a KUBE-SERVICES chain.
     expected_owner = Proxy.KUBE_PROXY if status.mode == KubeProxyMode.NFTABLES else Proxy.EITHER
-    modes = installed_rules(default_config(), SubprocessRunner())
+    modes = installed_rules(SubprocessRunner())
     for family in Family:
         owners = {owner for rules in modes for owner in _rule_owners(rules, family)}
         if family in status.synced and expected_owner in owners:
@@ -121,7 +120,7 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
             only onenth's nftables tables are removed.
         dry_run: Change nothing.
     """
-    modes = installed_rules(default_config(), SubprocessRunner())
+    modes = installed_rules(SubprocessRunner())
     # Both proxies use the same iptables chains (Proxy.EITHER). Remove them only if kube-proxy is in
     # nftables mode, because kube-proxy needs these chains in iptables and IPVS modes.
     uses_nftables = kube_proxy_mode == KubeProxyMode.NFTABLES

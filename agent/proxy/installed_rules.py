@@ -52,6 +52,8 @@ class InstalledRules(Protocol):
 
         Raises:
             HostError: A privilege is missing.
+            KernelError: The rules can't be read. Callers remove rules on the strength of this
+                answer, so unreadable ones must not pass for absent.
         """
 
     def has_services(self, family: Family) -> bool:

@@ -33,7 +33,7 @@ def test_a_mode_is_named_after_its_package(name: str) -> None:
 
 
 def test_the_installed_rules_of_every_mode_are_registered() -> None:
-    modes = installed_rules(default_config(), SubprocessRunner())
+    modes = installed_rules(SubprocessRunner())
 
     assert [rules.mode for rules in modes] == list(MODES)
 

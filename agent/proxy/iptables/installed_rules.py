@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.errors import ReadError
+from agent.errors import KernelError
 from agent.linux import ip_sets
 from agent.proxy.iptables.kernel import backend_choice, client_sets, leftovers
-from agent.proxy.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
+from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.installed import read_services
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.kernel.legacy_size import TableSize, read_size
@@ -20,10 +21,9 @@ from agent.proxy.state.model import Proxy
 from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
     from agent.proxy.installed_rules import InstalledServices
 
 _SETS = "IP sets for session affinity"
@@ -34,8 +34,7 @@ class IptablesRules:
 
     mode = "iptables"
 
-    def __init__(self, config: Config, runner: Runner) -> None:
-        self._config = config
+    def __init__(self, runner: Runner) -> None:
         self._runner = runner
         #: The size of each legacy nat table when it was last found to have no Service rules.
         self._clean_legacy_sizes: dict[Family, TableSize | None] = {}
@@ -53,17 +52,24 @@ class IptablesRules:
         active if a built-in chain jumps to KUBE-SERVICES and KUBE-SERVICES isn't empty. The initial
         sync fills that chain last, so a half-written rule set doesn't count.
         """
-        if not self._tools:
-            return set()
-        try:
-            wanted = self._config.iptables.backend
-            texts = backend_choice.save_backend_in_use(wanted, families, self._runner)
-        except ReadError:
-            return set()  # the error is reported later, when the caller reads the rules
+        errors = []
+        for tool, family in itertools.product(self._tools, families):
+            try:
+                if self._is_active(tool, family):
+                    return {Proxy.EITHER}
+            except KernelError as error:  # matters only if no rules turn up elsewhere
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        return set()
 
-        rule = f"\n-A {chain_names.SERVICES} "
-        serves = any(rule in text and SERVICES_JUMP.search(text) for text in texts)
-        return {Proxy.EITHER} if serves else set()
+    def _is_active(self, tool: Tool, family: Family) -> bool:
+        if not tool.has_table(family, "nat"):
+            return False
+        iptables = Iptables(tool, family, runner=self._runner)
+        chains = iptables.read_chains("nat", ["PREROUTING", "OUTPUT", chain_names.SERVICES])
+        services = chains.pop(chain_names.SERVICES, None)
+        return bool(services) and any(map(_jumps_to_services, chains.values()))
 
     def has_services(self, family: Family) -> bool:
         """Return whether PREROUTING leads to a Service's rules in either backend's nat table."""
@@ -71,8 +77,7 @@ class IptablesRules:
             iptables = Iptables(tool, family, runner=self._runner)
             if not tool.has_table(family, "nat") or iptables.is_dormant("nat"):
                 continue
-            jumps = iptables.chain("nat", "PREROUTING") or ()
-            if any(rule.endswith(f"-j {chain_names.SERVICES}") for rule in jumps):
+            if _jumps_to_services(iptables.chain("nat", "PREROUTING") or ()):
                 rules = iptables.chain("nat", chain_names.SERVICES) or ()
                 if not all(rule.endswith(f"-j {chain_names.NODEPORTS}") for rule in rules):
                     return True
@@ -170,3 +175,7 @@ class IptablesRules:
             unused = LeftoverList(functools.partial(sets, family))
             results.append(unused.clean(family.value, dry_run=dry_run))
         return results
+
+
+def _jumps_to_services(rules: Iterable[str]) -> bool:
+    return any(rule.endswith(f"-j {chain_names.SERVICES}") for rule in rules)

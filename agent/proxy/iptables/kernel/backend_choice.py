@@ -23,16 +23,13 @@ import dataclasses
 import enum
 import errno
 import functools
-import itertools
 import os
-import re
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import Family
 from agent.errors import (
     PRIVILEGE_REMEDY,
-    HostError,
     KernelError,
     OtherBackendError,
     PrivilegeError,
@@ -53,11 +50,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _HINT_CHAINS = {"KUBE-IPTABLES-HINT", "KUBE-KUBELET-CANARY"}
-#: Matches a nat table jump to KUBE-SERVICES in iptables-save output. Jumps with ``--ctstate`` are
-#: excluded because they belong to the filter table, which also has a KUBE-SERVICES chain.
-SERVICES_JUMP = re.compile(
-    rf"\n-A (PREROUTING|OUTPUT) (?!.*--ctstate).*-j {chain_names.SERVICES}\n"
-)
 _VERSION_TIMEOUT_SECONDS = 60.0
 #: Timeout for iptables-save, which normally dumps 100,000 rules in one or two seconds.
 _SAVE_TIMEOUT_SECONDS = 120.0
@@ -318,57 +310,3 @@ def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
     result = runner.run([str(path), "iptables", "--version"], timeout=_VERSION_TIMEOUT_SECONDS)
     # For example "iptables v1.8.9 (legacy)".
     return Tool(backend, path, result.out.partition(" v")[2].partition(" ")[0])
-
-
-def save_backend_in_use(wanted: str, families: Sequence[Family], runner: Runner) -> list[str]:
-    """Return the iptables-save output of the backend in use, for each family that can be read.
-
-    ``wanted`` is ``legacy``, ``nft``, or ``auto`` to prefer the backend that has Service rules.
-
-    Raises:
-        ReadError: The chosen backend is unreadable for all of ``families``.
-        HostError: A required binary or privilege is missing.
-    """
-    tools = {backend: tool for backend, tool in installed(runner).items() if tool}
-    if wanted != "auto" and Backend(wanted) not in tools:
-        raise HostError(f"iptables-{wanted} is not installed; choose another backend")
-
-    texts: dict[tuple[Backend, Family], str] = {}
-    errors: list[KernelError] = []
-    for backend, family in itertools.product(tools, families):
-        try:
-            texts[backend, family] = tools[backend].save(family, runner)
-        except KernelError as error:
-            errors.append(error)
-
-    # Only legacy needs CAP_NET_RAW. Being denied matters unless the Service rules turned up in nft.
-    denials = [error for error in errors if isinstance(error, PrivilegeError)]
-    if denials and not any(map(SERVICES_JUMP.search, texts.values())):
-        raise denials[0]
-
-    backend = _backend_in_use(texts, runner) if wanted == "auto" else Backend(wanted)
-    dumps = [text for (readable, _), text in texts.items() if readable is backend]
-    if not dumps:
-        message = f"cannot read the kernel's rules: {errors[0]}"
-        raise ReadError(message, is_transient=errors[0].is_transient) from errors[0]
-    return dumps
-
-
-def _backend_in_use(texts: dict[tuple[Backend, Family], str], runner: Runner) -> Backend:
-    """Work out from the dumps which backend holds the Service rules.
-
-    In order of preference, return:
-
-    1. The only backend with a jump to KUBE-SERVICES.
-    2. The only backend with a KUBE-SERVICES chain.
-    3. The backend that ``choose("auto")`` picks, if its rules could be read.
-    4. The remaining backend.
-    """
-    chain = f"\n:{chain_names.SERVICES} "
-    with_services = {backend for (backend, _), text in texts.items() if chain in text}
-    with_jumps = {backend for (backend, _), text in texts.items() if SERVICES_JUMP.search(text)}
-    for backends in (with_jumps, with_services):
-        if len(backends) == 1:
-            return backends.pop()
-    backend = choose("auto", runner).backend
-    return backend if any(backend is readable for readable, _ in texts) else backend.other

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import re
 import socket
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.long.faults.tools import Tools
 from tests.support.commands import onenth
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from agent.diagnostics.testbed.namespaces import Namespace
 
@@ -56,3 +59,23 @@ def test_onenth_table_is_a_leftover_when_kube_proxy_runs_in_iptables_mode(node: 
 
     rules = node.run(["nft", "list ruleset"]).stdout
     assert ("table ip onenth" in rules, "KUBE-SVC-" in rules) == (False, True)
+
+
+def test_iptables_rules_in_use_are_kept_if_reading_them_fails_at_first(
+    node: Namespace, tmp_path: Path
+) -> None:
+    node.run(["iptables-nft-restore"], stdin=IPTABLES)
+    load_nftables(node, onenth("render", "-4", "--proxy-mode", "nftables", *SERVICES).stdout)
+    tools = Tools(tmp_path)
+    failed = tools.mark("failed")
+    fail_once = f"""
+        case "$real $1" in *nft-multi\\ iptables-*)
+            mkdir {failed} 2>/dev/null && echo Cannot allocate memory >&2 && exit 1
+        esac
+    """
+
+    with tools.doing(fail_once):
+        node.run([*tools.prefix, sys.executable, "-m", "agent", "cleanup", "--leftovers"])
+
+    assert failed.exists()
+    assert "KUBE-SVC-" in node.run(["iptables-nft-save"]).stdout

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.migration.rollback import wait_for_kube_proxy
+from tests.long.faults.tools import Tools
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, NFTABLES, add_flows, flows, iptables, tables
@@ -89,6 +90,20 @@ def test_a_kube_proxy_whose_table_was_deleted_has_not_taken_over(host: Host) -> 
         proxy.start()
         host.namespace.run(["nft", "delete table ip kube-proxy"])
         assert_refused(host, "kube-proxy has not written its IPv4 rules")
+
+
+def test_unreadable_iptables_rules_are_no_proof_that_nothing_depends_on_them(host: Host) -> None:
+    host.agent(backend="legacy").start().stop()
+    tools = Tools(host.directory / "tools")
+    argv = [*tools.prefix, sys.executable, "-m", "agent", *CLEANUP, "--timeout=0"]
+    with kube_proxy(host, mode="nftables", backend="nft") as proxy:
+        proxy.start()
+        host.namespace.run(["nft", "delete table ip kube-proxy"])
+        with tools.doing('[ "$2" = --version ] || { echo Cannot allocate memory >&2; exit 1; }'):
+            result = host.namespace.run(argv, check=False)
+
+    assert result.returncode == 1
+    assert "nothing was removed" in result.stderr
 
 
 def test_kube_proxy_must_sync_both_families_of_a_dual_stack_cluster(host: Host) -> None:

@@ -10,7 +10,6 @@ import structlog
 
 from agent.addresses import Family
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.proxy.config.click_options import default_config
 from agent.proxy.iptables.installed_rules import IptablesRules
 from agent.proxy.iptables.kernel import legacy_chains
 from agent.proxy.iptables.kernel.backend_choice import Backend, installed
@@ -73,7 +72,7 @@ def test_a_missing_table_starts_no_process_and_is_not_created(namespace: Namespa
 def test_leftovers_are_listed_again_only_after_the_table_changes(namespace: Namespace) -> None:
     namespace.run(["iptables-legacy", "-t", "nat", "-N", "DOCKER"])
     lister = Lister(namespace)
-    rules = IptablesRules(default_config(), lister)
+    rules = IptablesRules(lister)
 
     def find_leftovers() -> list[str | None]:
         return [leftover.name for leftover in rules.leftovers(Family.V4, {Proxy.EITHER})]

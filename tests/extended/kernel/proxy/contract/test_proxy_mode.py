@@ -69,7 +69,7 @@ class Node:
             cluster_cidr=("10.64.0.0/16",),
         )
         self.mode = configured_mode(self.config, SubprocessRunner())
-        modes = installed_rules(self.config, SubprocessRunner())
+        modes = installed_rules(SubprocessRunner())
         (self.installed,) = (rules for rules in modes if rules.mode == name)
         self.capabilities = self.call(self.mode.probe)
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))

@@ -82,7 +82,7 @@ class SmallBufferNode:
         self.router = router
         self.mode = configured_mode(config, self.runner)
         self.mode.probe()
-        modes = installed_rules(config, self.runner)
+        modes = installed_rules(self.runner)
         (self.installed,) = (rules for rules in modes if rules.mode == name)
         facts = self.mode.kernel_facts(V4, KernelFacts(addresses=(f"{NODE_IP}/24",)))
         self.settings = node_config(V4, node_settings(config), NodeInfo(ips=(NODE_IP,)), facts)
