@@ -129,6 +129,7 @@ class DetectorThread(Worker):
             )
         if self._peers.is_alone():
             self._prober.close()
+            self.record_success("read")  # there is nothing left to read
             return None
         return _BUSY_POLL_SECONDS if self._detector.is_busy else _IDLE_POLL_SECONDS
 

@@ -9,16 +9,19 @@ from __future__ import annotations
 import contextlib
 import queue
 from typing import TYPE_CHECKING
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
 from agent.addresses import Family
+from agent.errors import KernelError
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
+from agent.failover.kernel.table import ReplyReader
 from agent.failover.wiring import FailoverComponents
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.worker import Worker
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.ejection import NodeState
 from agent.proxy.sync.events import FailoverChecked, NodesProbed
@@ -35,7 +38,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.linux.worker import Worker
     from agent.proxy.sync.events import DestinationsChanged
 
 OWN_IP, RED_IP = "192.0.2.1", "192.0.2.2"
@@ -131,6 +133,20 @@ def test_the_only_node_of_a_cluster_does_not_poll_for_dead_nodes(node: Node) -> 
 
     until(lambda: node.directory.lookups)
     assert stays(lambda: not node.is_polling(DetectorThread), 0.5)
+
+
+def test_a_failed_read_is_forgotten_once_there_are_no_peers(node, monkeypatch):
+    monkeypatch.setattr(ReplyReader, "unresponsive", Mock(side_effect=KernelError("unreadable")))
+    failures = create_autospec(Worker.record_failure, side_effect=Worker.record_failure)
+    monkeypatch.setattr(DetectorThread, "record_failure", failures)
+    node.directory.addresses = {"red": (RED_IP,)}
+    node.sync(node.services.put(local(A), on("red", B)))
+    detector = until(lambda: failures.call_args).args[0]
+
+    node.sync(node.services.put(local(A)))
+    node.wait_asleep(DetectorThread)
+
+    assert not detector.is_failing("read")
 
 
 def test_a_first_peer_is_probed_each_time_that_one_appears(node: Node) -> None:
