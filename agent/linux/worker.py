@@ -6,6 +6,7 @@ therefore sleeps in proportion to the CPU time it used, no matter how often it i
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -60,6 +61,8 @@ class Worker(ABC):
     cpu_share: float
     #: The minimum time from the end of a successful step to the start of the next.
     min_delay_seconds = 0.0
+    #: The longest pause that ``cpu_share`` may impose.
+    max_cooldown_seconds = math.inf
 
     def __init__(self, name: str, failure: str) -> None:
         self._failure_event = failure
@@ -140,7 +143,8 @@ class Worker(ABC):
                 logs.get().warning(self._failure_event, error=str(error), retry_seconds=delay)
 
             # Stay within ``cpu_share``: at 5%, for example, sleep for 19 times the step's CPU time.
-            cooldown = max(min_delay, (time.thread_time() - started) * (1 / self.cpu_share - 1))
+            cooldown = (time.thread_time() - started) * (1 / self.cpu_share - 1)
+            cooldown = max(min_delay, min(cooldown, self.max_cooldown_seconds))
             cooldown_end = time.monotonic() + cooldown
             self._woken.wait(delay)  # usually outlasts the cooldown, so a poll sleeps only once
             self.sleep_unless_stopped(cooldown_end - time.monotonic())

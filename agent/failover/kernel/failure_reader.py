@@ -49,6 +49,8 @@ class FailureReader(Worker):
 
     cpu_share = 0.01
     min_delay_seconds = _PERIOD_SECONDS
+    #: One tenant can make a reading take seconds. A minute's pause would end everyone's outages.
+    max_cooldown_seconds = 20.0
 
     def __init__(
         self,

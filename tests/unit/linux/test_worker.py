@@ -60,6 +60,11 @@ def test_delay_keeps_the_worker_within_its_cpu_share() -> None:
     assert delays_after(2.0, 0.125, 1.0) == [6.0, 0.5, 3.0]
 
 
+def test_delay_after_a_costly_step_stays_below_the_maximum() -> None:
+    with patch.object(ScriptedWorker, "max_cooldown_seconds", 4.0):
+        assert delays_after(2.0, 1.0) == [4.0, 3.0]
+
+
 def test_failed_step_is_retried_with_backoff() -> None:
     """The delay doubles up to a minute, and a successful step resets it."""
     failures = [None] * 8
