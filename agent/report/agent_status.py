@@ -6,7 +6,8 @@ import datetime as dt
 import enum
 import heapq
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from collections import Counter
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -16,7 +17,7 @@ from agent.proxy.state.failures import InvalidFlow, Reason
 from agent.proxy.state.model import DetectLocal, NodeConfig
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from agent.proxy.cluster.objects import Key
     from agent.proxy.sync.family_syncer import RuleStatistics
@@ -203,24 +204,20 @@ class OtherNodes(msgspec.Struct, frozen=True, rename="camel"):
     unprotected: tuple[UnprotectedNodes, ...] = ()  # no address to probe; not counted above
 
 
-class FailingService(msgspec.Struct, frozen=True):
+class FailureCount(msgspec.Struct, frozen=True):
     """A Service port at which connections have failed for one reason, with no quiet minute between.
 
     Attributes:
         service: ``namespace/name``, with ``*`` for either if too many fail to list them all.
-        target: The same with the port's name, if it has one: ``namespace/name:port``.
         port: The number and protocol, such as ``53/UDP``.
-        since: When the first failure was counted, as an RFC 3339 timestamp.
-        age: The seconds since then.
+        age: The seconds since the first failure was counted.
         idle: The seconds since the latest failure.
     """
 
     service: str
-    target: str
     port: str
     reason: str
     connections: int
-    since: str
     age: int
     idle: int
 
@@ -229,8 +226,30 @@ class FailingService(msgspec.Struct, frozen=True):
         """Whether the connections succeeded after a retry."""
         return self.reason == Reason.RECOVERED
 
+
+class FailingService(FailureCount, frozen=True):
+    """One node's ``FailureCount``."""
+
+    target: str  # ``service`` with the port's name, if it has one: ``namespace/name:port``
+    since: str  # when the first failure was counted, as an RFC 3339 timestamp
+
     def __str__(self) -> str:
         return f"{self.service} {self.port}: {self.reason}, {self.connections:,} since {self.since}"
+
+
+Row = TypeVar("Row", bound=FailureCount)
+
+
+def worst_first(rows: Iterable[Row]) -> list[Row]:
+    """Sort failures before retries. Namespaces take turns, so that none fills a shortened list."""
+    turns: Counter[tuple[bool, str]] = Counter()
+
+    def next_turn(row: Row) -> tuple[bool, int]:
+        group = row.is_recovered, row.service.partition("/")[0]
+        turns[group] += 1
+        return row.is_recovered, turns[group]
+
+    return sorted(sorted(rows, key=lambda row: -row.connections), key=next_turn)
 
 
 class Status(msgspec.Struct, frozen=True, rename="camel"):
@@ -249,7 +268,7 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     event_counts: dict[str, int]  # how often each log message has been recorded since startup
     other_nodes: OtherNodes = OtherNodes()
     conditions: tuple[ActiveCondition, ...] = ()  # most urgent first
-    failing_services: tuple[FailingService, ...] = ()  # in the last minute, the worst first
+    failing_services: tuple[FailingService, ...] = ()  # in the last minute; see ``worst_first``
     failures_not_counted: str = ""  # why that list may be empty although Services fail
     invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
 

@@ -8,7 +8,7 @@ from agent import logs
 from agent.proxy.state.failures import Reason, latest_flows
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
-from agent.report.agent_status import FailingService, rfc3339
+from agent.report.agent_status import FailingService, rfc3339, worst_first
 from agent.report.outages import QUIET_SECONDS, Outages
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class FailureReporter:
     def failing_services(self) -> tuple[FailingService, ...]:
         """Return the ongoing outages, the worst first."""
         rows = (self._describe(*item) for item in self._outages.ongoing().items())
-        return tuple(sorted(rows, key=lambda row: (row.is_recovered, -row.connections)))
+        return tuple(worst_first(rows))
 
     def not_counted(self) -> str:
         """Return why failures aren't counted, or an empty string if they are."""

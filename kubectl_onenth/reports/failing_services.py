@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from agent.proxy.state.failures import Reason
+from agent.report.agent_status import FailureCount, worst_first
 from agent.text import abbreviate_list, group_by, truncate, unique
 from kubectl_onenth.reports.lines import Line, first_items, format_age, node_list, table
 from kubectl_onenth.reports.responses import check_counts
@@ -20,15 +18,9 @@ _COLUMNS = ("SERVICE", "PORT", "REASON", "CONNECTIONS", "SINCE", "LAST", "NODES"
 _MAX_ROWS = 20
 
 
-class FailingRow(msgspec.Struct, frozen=True):
+class FailingRow(FailureCount, frozen=True):
     """A ``FailingService``, summed over the ``nodes`` that report it."""
 
-    service: str
-    port: str
-    reason: str
-    connections: int
-    age: int
-    idle: int
     nodes: list[str]
 
 
@@ -42,7 +34,7 @@ def merge_failing(by_node: Mapping[str, Iterable[FailingService]]) -> list[Faili
     """Return a row for each Service port and reason, the worst first."""
     reports = [(node, each) for node, services in by_node.items() for each in services]
     groups = group_by(reports, lambda report: (report[1].service, report[1].port, report[1].reason))
-    rows = [
+    return worst_first(
         FailingRow(
             service=truncate(service),
             port=truncate(port),
@@ -53,13 +45,12 @@ def merge_failing(by_node: Mapping[str, Iterable[FailingService]]) -> list[Faili
             nodes=[node for node, _ in group],
         )
         for (service, port, reason), group in groups.items()
-    ]
-    return sorted(rows, key=lambda row: (row.reason == Reason.RECOVERED, -row.connections))
+    )
 
 
 def failing_verdict(rows: Iterable[FailingRow]) -> str:
     """Return a clause that names the Services whose connections fail, or "" if there are none."""
-    names = unique(row.service for row in rows if row.reason != Reason.RECOVERED)
+    names = unique(row.service for row in rows if not row.is_recovered)
     return f"connections fail to {abbreviate_list(names)}" if names else ""
 
 
@@ -74,5 +65,5 @@ def failing_lines(rows: Sequence[FailingRow], *, wide: bool) -> Iterator[Line]:
 def _cells(row: FailingRow, *, wide: bool) -> tuple[list[str], str]:
     ages = map(format_age, (row.age, row.idle))
     cells = [row.service, row.port, row.reason, f"{row.connections:,}", *ages]
-    style = "yellow" if row.reason == Reason.RECOVERED else "red"
+    style = "yellow" if row.is_recovered else "red"
     return [*cells, node_list(row.nodes, wide=wide)], style

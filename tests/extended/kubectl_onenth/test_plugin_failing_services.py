@@ -13,7 +13,7 @@ from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, pr
 def failing(service, reason="no_endpoints", *, connections=30, age=10, idle=5):
     since = "2026-01-31T12:04:50Z"
     return FailingService(
-        service, f"{service}:http", "80/TCP", reason, connections, since, age, idle
+        service, "80/TCP", reason, connections, age, idle, target=f"{service}:http", since=since
     )
 
 
@@ -57,6 +57,16 @@ def test_long_list_says_how_many_rows_it_leaves_out(cluster):
     cluster.reset([node("a", *(failing(f"shop/web-{number}") for number in range(30)))])
 
     assert "... and 10 more (-o wide shows all)" in kubectl_onenth(cluster, "status").stdout
+
+
+def test_flood_in_one_namespace_does_not_push_another_off_the_list(cluster):
+    flood = [failing(f"noisy/web-{number}", connections=10**6) for number in range(40)]
+    cluster.reset([node("a", *flood[:20]), node("b", *flood[20:], failing("shop/web"))])
+
+    first, *lines = kubectl_onenth(cluster, "status").stdout.splitlines()
+
+    assert "shop/web" in first
+    assert any(line.startswith("shop/web ") for line in lines)
 
 
 def test_status_says_where_nothing_is_counted(cluster):

@@ -93,6 +93,14 @@ def test_namespace_over_its_limit_does_not_hide_another(harness: Harness) -> Non
     assert series["default", "web", "80/TCP", "refused"] == 1
 
 
+def test_namespaces_take_turns_in_the_status(harness: Harness) -> None:
+    harness.fail(*(failure(f"web-{number}", "noisy") for number in range(30)), seconds=10)
+    harness.fail(failure())
+
+    services = [row.service for row in harness.status.failing_services]
+    assert services[:3] == ["noisy/*", "default/web", "noisy/web-0"]
+
+
 def test_series_are_bounded_and_lose_no_failure(harness: Harness) -> None:
     harness.fail(*(failure("web", f"ns-{n}", reason) for n in range(5000) for reason in Reason))
 
