@@ -128,7 +128,7 @@ class FateReader:
             if is_on_link and all(ip in route.network for ip in ips):
                 text = f"the pods' subnet {route.network} overlaps the cluster IPs"
                 return replace(fate, outcome=Outcome.LOST if is_tcp else Outcome.UNSEEN, text=text)
-        text = "the pod's packets to cluster IPs don't reach its node; check its routes and rules"
+        text = "the pod's reply to a probe didn't reach its node; check its routes and own firewall"
         return replace(fate, outcome=Outcome.UNSEEN, text=text) if is_tcp else fate
 
     def leaves_node(self, last: Event) -> bool:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FROM_POD = "--from=pod/client"
 WEB = f"{WEB_IP}:80"
-NO_ROUTE_IN_POD = "the pod's packets to cluster IPs don't reach its node"
+NO_ROUTE_IN_POD = "the pod's reply to a probe didn't reach its node"
 TOO_LARGE_FOR_N3 = "oifname n3 meta length > 1400"
 both_modes = pytest.mark.parametrize("scene", ["iptables", "nftables"], indirect=True)
 
@@ -137,6 +137,22 @@ def test_a_pod_without_a_route_to_the_cluster_ips_does_not_pass(
     assert gets == {"unreachable"}
     assert line.startswith(f"pod client could not be tested: {NO_ROUTE_IN_POD}")
     assert status == 2
+
+
+def test_a_working_pod_with_a_stateful_firewall_is_untested_only_if_it_is_named(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    iptables = f"ip netns exec {cluster.pod(scene.pods['client']).name} iptables-nft"
+    rule = "INPUT -m conntrack --ctstate INVALID -j DROP"
+    scene.commands.append((1, f"{iptables} -A {rule}", f"{iptables} -D {rule}"))
+
+    with cluster.running(scene):
+        gets = cluster.outcomes(scene, "client", WEB, is_patient=False)
+        line, status = explain(cluster, FROM_POD)
+        _, status_as_sample = explain(cluster, "--node=n1")
+
+    assert (gets, status, status_as_sample) == ({"works"}, 2, 0)
+    assert line.endswith(f"{NO_ROUTE_IN_POD}; check its routes and own firewall")
 
 
 @pytest.mark.parametrize("has_route", [True, False])
