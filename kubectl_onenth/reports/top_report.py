@@ -173,7 +173,11 @@ def top_report(
     ports = _sum_ports(rows, service)
     warnings = {node: _warnings(result) for node, result in results.items()}
 
-    verdict = failing_verdict(failing) or _verdict(ports, list(results), len(responses))
+    verdict = failing_verdict(failing)
+    if not verdict:
+        verdict = _verdict(ports, list(results), len(responses))
+    elif service:
+        verdict = "connections fail"  # the line starts with the Service's name
     if service and service.is_dns_only:
         verdict = "connections are not counted, because the Service has no cluster IP"
     scope = name if "/" in name else f"namespace {name}" if name else "all namespaces"

@@ -49,7 +49,7 @@ def test_top_shows_only_the_failures_of_the_selected_service(cluster):
 
     output = kubectl_onenth(cluster, "top", "svc/web").stdout
 
-    assert output.startswith("shop/web: connections fail to shop/web\n")
+    assert output.startswith("shop/web: connections fail\n")
     assert "web2" not in output
 
 
