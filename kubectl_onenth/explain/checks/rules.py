@@ -48,10 +48,12 @@ def check(facts: Facts) -> Iterator[Conclusion]:
 
 def check_ejections(facts: Facts) -> Iterator[Conclusion]:
     """Yield a note for each ejected node, because ejection hides its failure from clients."""
+    own = facts.endpoints()
     for dead, pairs in group_by(ejections(facts), lambda pair: pair[1].node).items():
         nodes = nodes_text(facts, unique(node for node, _ in pairs))
         ips = abbreviate_list(unique(endpoint.ip for _, endpoint in pairs))
-        text = f"{dead or ips} is ejected on {nodes}, so connections go to the other endpoints"
+        traffic = "connections" if any(each in own for _, each in pairs) else "DNS queries"
+        text = f"{dead or ips} is ejected on {nodes}, so {traffic} go to the other endpoints"
         yield Conclusion(text, (f"Ejected as unreachable: {ips}.",), Severity.NOTE)
 
 

@@ -134,6 +134,13 @@ def test_dns_without_endpoints_fails_even_if_no_client_is_given(shop: Shop, name
     assert status == 1
 
 
+def test_an_ejected_dns_pod_is_not_taken_for_an_endpoint_of_the_service(shop: Shop) -> None:
+    shop.dns = dns_service(server(252, "kube-system"), server(253, "kube-system"))
+    shop.report_fields = {"node-1": {"ejected": {"10.96.0.10": ["10.64.1.253"]}}}
+    shop.explain(CONNECTING, *service())
+    assert "node-2 is ejected on node-1, so DNS queries go to the other endpoints" in shop.output
+
+
 @pytest.mark.parametrize("arguments", ["10.96.0.1:80", "svc/web --from=node"])
 def test_ip_targets_and_node_clients_need_no_dns(shop: Shop, arguments: str) -> None:
     shop.dns, shop.kubelet = dns_service()[:1], KUBELET
