@@ -32,7 +32,7 @@ from kubectl_onenth.reports.lines import Line, format_age, format_node_count, ta
 from kubectl_onenth.reports.responses import NoResponse, check_counts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from kubectl_onenth.objects.nodes import ClusterNode
 
@@ -116,10 +116,10 @@ def status_report(
     else:
         verdict = "no node responded"
 
-    failing = merge_failing(
-        {name: status.failing_services for name, status in by_name if isinstance(status, Status)}
-    )
-    verdict = "; ".join(filter(None, (verdict, failing_verdict(failing))))
+    statuses = {name: status for name, status in by_name if isinstance(status, Status)}
+    failing = merge_failing({name: status.failing_services for name, status in statuses.items()})
+    clauses = verdict, _ejection_verdict(statuses.values()), failing_verdict(failing)
+    verdict = "; ".join(filter(None, clauses))
 
     return StatusReport(
         *assess(verdict, by_name, has_faults=bool(with_problems), needs_all_nodes=False),
@@ -128,6 +128,12 @@ def status_report(
         notes=group_notes({row.node: row.notes for row in rows}),
         failing_services=failing,
     )
+
+
+def _ejection_verdict(statuses: Iterable[Status]) -> str:
+    """Name the ejected nodes, since those that report a problem are the ones that still work."""
+    names = sorted({truncate(name) for status in statuses for name in status.other_nodes.ejected})
+    return f"ejected as unreachable: {abbreviate_list(names)}" if names else ""
 
 
 def _node_row(node: ClusterNode, response: Status | NoResponse) -> NodeRow:

@@ -146,7 +146,9 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
 
     result = kubectl_onenth(cluster, "status")
 
-    assert result.stdout.startswith("problems on 2 of 7 nodes; 3 nodes not checked\n")
+    assert result.stdout.startswith(
+        "problems on 2 of 7 nodes; ejected as unreachable: node-2, node-3; 3 nodes not checked\n"
+    )
     assert table_rows(result.stdout) == [
         ["node-1", "nftables", build_version(), "Degraded", "12s", "3", "1", "2"],
         ["node-2", "-", "-", "NoAgent", "-", "-", "-", "-"],
@@ -173,6 +175,7 @@ def test_status_names_ejected_and_unanswered_nodes(cluster: ExecCluster) -> None
 
     output = kubectl_onenth(cluster, "status").stdout
 
+    assert output.splitlines()[0].endswith("; ejected as unreachable: dead")
     assert "a, b: ejected unreachable nodes: dead\n" in output
     assert "Notes\n  a, b: no reply to probes from hidden: " in output
 
