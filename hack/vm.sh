@@ -13,11 +13,12 @@ results=build/vm
 run_guest() {
   exec >>"$results/log" 2>&1
   # virtme-ng mounts the host's files without caching, which makes every process slow to start.
-  # Mount the most heavily used directories again with caching enabled.
+  # Mount the most heavily used directories again with caching enabled. python-iptables runs gcc
+  # whenever it is imported.
   mkdir /run/host
   mount -t 9p -o ro,trans=virtio,cache=loose,msize=524288 host /run/host
   local dir status=0
-  for dir in /usr/bin /usr/sbin /usr/lib/{x86_64-linux-gnu,python3*} "$PWD"/{.tools,.venv,agent,tests}; do
+  for dir in /usr/bin /usr/sbin /usr/lib/{x86_64-linux-gnu,gcc,python3*} "$PWD"/{.tools,.venv,agent,tests}; do
     mount --bind "/run/host$(realpath "$dir")" "$dir"
   done
   export TMPDIR=/var/tmp HYPOTHESIS_STORAGE_DIRECTORY=/var/tmp/hypothesis # writable, in memory
