@@ -1,5 +1,9 @@
 # The onenth image: Debian with iptables (legacy and nft), nftables, Python and the agent. Python
 # dependencies and build tools are pinned in requirements.lock. BuildKit is not required.
+#
+# Before a release, pin the base image of both stages as debian:trixie-slim@sha256:..., so that
+# Dependabot updates it. "docker buildx imagetools inspect debian:trixie-slim" prints the digest.
+# From then on, "make e2e" needs a registry.
 
 FROM debian:trixie-slim AS build
 RUN apt-get update \

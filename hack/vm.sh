@@ -5,6 +5,9 @@
 # Usage: [BLOCKED_MODULES="MODULE..."] hack/vm.sh PYTEST_ARGUMENT...
 #
 # BLOCKED_MODULES lists kernel modules that the guest is prevented from loading.
+#
+# The host must be Debian on x86-64, but needs no KVM. The output is saved in build/vm. Don't edit
+# the checkout during a run, because the guest reads its files from there.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 pytest=(.venv/bin/python -m pytest -p no:randomly -p no:cacheprovider)

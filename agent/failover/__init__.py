@@ -13,4 +13,13 @@ docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge
 - If a server stops reading and then dies, a Linux client has no data in flight. Like an idle
   client, it is only reset at ``full``.
 - Several brief outages count as one if the endpoint sends nothing in between.
+- New UDP flows avoid a dead node, but not a stopped pod. Below ``full``, a UDP client other than
+  DNS that reuses its source port follows the old conntrack entry to the dead node until that entry
+  expires, which by default takes two minutes without traffic.
+- The kernel answers probes, so a node whose processes are frozen isn't ejected.
+- ``source-hash`` isn't session affinity: its clients are retried and avoid ejected nodes, and then
+  return to their usual endpoint.
+
+Test timing with a manual clock, and the rules with real packets. docs/failover.md, docs/limits.md
+and docs/security.md quote many of this package's constants, so check them when you change one.
 """

@@ -179,7 +179,11 @@ class SyncReporter:
         self._out.conditions.set(ProxyCondition.PODS_UNRECOGNIZED, cases, family)
 
     def _report_size_limit(self, family: Family, error: RestoreError | None) -> None:
-        """Warn, once per IP family, that the kernel rejected a transaction as too large."""
+        """Warn, once per IP family, that transactions have become smaller.
+
+        Either the kernel rejected one as too large, or a write timed out, as the warning's
+        ``error`` shows. For a timeout, check the agent's CPU limit rather than the netlink buffers.
+        """
         state = self._families[family]
         if error is not None and not state.size_limit_logged:
             state.size_limit_logged = True

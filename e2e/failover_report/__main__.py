@@ -1,4 +1,7 @@
-"""``make failover-report``: compare kube-proxy and onenth during rollouts, crashes and outages."""
+"""``make failover-report``: compare kube-proxy and onenth during rollouts, crashes and outages.
+
+Published results come from three full runs on an idle machine, collected with ``--append``.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ A Service port with n endpoints has one rule per endpoint. Rule i, counting from
 ``jhash ip saddr mod (n - i)`` is 0. Each rule has its own seed, so the rules are independent and
 each endpoint gets 1/n of the client IPs.
 
+Only the source IP is hashed. All clients behind one proxy or NAT therefore share an endpoint, while
+a client's IPv4 and IPv6 addresses may reach different pods.
+
 Despite the keyword ``mod``, the kernel scales the hash instead of taking a remainder
 (``reciprocal_scale`` in ``net/netfilter/nft_hash.c``). A rule therefore matches the hashes below a
 threshold: ``mod 10`` yields 0 for the lowest tenth of all hashes, and ``mod 11`` for the lowest

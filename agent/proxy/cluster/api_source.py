@@ -28,7 +28,7 @@ list is delivered, so that the consumer doesn't wait for it.
 When listing all objects of a kind, we omit ``resourceVersion`` to get a consistent read. With
 ``resourceVersion=0``, the data could be older than the rules already in the kernel. We also omit
 ``limit``, so that Kubernetes 1.31 and later can serve the list from the watch cache instead of etcd
-(KEP-2340).
+(KEP-2340). That also takes etcd 3.5.13 or later.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Translate kube-proxy's ipvs mode settings to their closest onenth equivalents.
 
-onenth has no ipvs mode, but accepts such configurations. The translation only replaces defaults, so
-an onenth setting that the user set explicitly keeps its value.
+That mode is deprecated (KEP-5495). onenth has no ipvs mode, but accepts such configurations. The
+translation only replaces defaults, so an onenth setting that the user set explicitly keeps its
+value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
 """Step 2 of ``kubectl onenth explain``: draw conclusions from the collected facts.
 
-The checks do no I/O. ``runner.py`` lists them in order of precedence.
+The checks do no I/O. ``CHECKS`` in ``steps.py`` lists them in order of precedence.
+
+A conclusion is a fault by default, so give it ``Severity.NOTE`` unless a legitimate client can't
+connect. Even a note appears on the report's first line, so a remark about a healthy Service belongs
+in ``list_caveats`` in ``report.py``. After adding a check, run all of
+``tests/extended/kubectl_onenth`` to see which other verdicts change.
 """

@@ -7,6 +7,10 @@ Each seed is one trial, which fails if:
 
 A trial is flagged as *costly*, without failing, if its CPU time or retained memory per rule is far
 above that of ordinary Services. Exits with status 1 if any trial failed.
+
+The size limits apply to each Service, so many large ones can still cause longer delays. For
+example, a relist parses every Service, and a few hundred with thousands of addresses each would
+take long enough to fail ``/healthz``. docs/limits.md has the other known cases.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 ``make vm BLOCKED_MODULES=...`` boots a VM in which the kernel modules really are unavailable.
 Otherwise, an LD_PRELOAD library (``missing_features.c``) hides the features.
+
+According to their published configurations, the kernels that docs/compatibility.md lists are
+missing these options:
+
+- minikube's VMs: NF_TABLES.
+- Docker Desktop for macOS before 4.35: NFT_NUMGEN.
+- Older WSL2: NFT_HASH and NF_CONNTRACK_TIMEOUT.
+- Container-Optimized OS with Linux 6.1: NFT_FIB_IPV4 and NFT_FIB_IPV6.
+- Raspberry Pi OS, and Fedora up to Linux 6.8: NF_CONNTRACK_TIMEOUT.
 """
 
 from __future__ import annotations

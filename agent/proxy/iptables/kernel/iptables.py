@@ -206,6 +206,9 @@ class Iptables:
 
         On legacy, that is the size of the table and of its built-in chains. On nft, it is the
         outline of the chains, which is only read again once another program has committed.
+
+        On legacy, a change that coincides with one of our own writes is counted as ours, and so can
+        go unnoticed until the next audit.
         """
         if self._ruleset is None:
             size = read_size(self.family, table) if self.is_legacy else None

@@ -5,6 +5,9 @@ chains that all Services share, such as KUBE-SERVICES, and any branch that all c
 audit adds the filter table's branches, any nat chain that has lost rules, and a sample of the nat
 table's other chains, starting where the last sample ended. A full sync compares all of them.
 
+kube-proxy notices a flush by its canary chain in the mangle table. We keep that chain too, but only
+audits check it.
+
 Rules are compared by meaning rather than as text. In a built-in chain, only the presence of our
 jumps matters: as with kube-proxy, they may be duplicated or in any order.
 """
