@@ -182,7 +182,7 @@ class OverlayCluster(contextlib.ExitStack):
             server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             server.bind((address, port))
             if protocol == "tcp":
-                server.listen(4 * _CONNECTIONS)
+                server.listen(socket.SOMAXCONN)  # nothing accepts, and tests may keep connecting
             elif protocol == "udp":
                 self._receivers.append(server)
             else:
