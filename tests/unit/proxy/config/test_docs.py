@@ -35,6 +35,7 @@ ONLY_ONENTH = {
     "failover",
     "algorithm",
     "ipFamilies",
+    "metricsServiceNames",
 }
 #: Maps each section of metrics.md, in order, to a regex for metric names. The first match wins.
 METRIC_TOPICS = {
