@@ -263,5 +263,5 @@ def test_the_published_roles_are_sufficient_and_exec_is_necessary(
 
     assert "needs the get and create verbs on pods/exec" in " ".join(denied.stderr.split())
     assert "/service-port selects the pods" in explained.stdout.splitlines()[0]
-    rows = re.findall(r"^(\S+) +(?:iptables|nftables) +[\d.]+ ", allowed.stdout, re.MULTILINE)
+    rows = re.findall(r"^(\S+) +(?:iptables|nftables) +\d\S+ ", allowed.stdout, re.MULTILINE)
     assert (sorted(rows), allowed.returncode) == (sorted(node.name for node in cluster.nodes), 0)
