@@ -214,7 +214,7 @@ TRIALS = DUAL_STACK_TRIALS | {
         status=2,
     ),
     "rules-inside-the-client": Trial(
-        "timeout", "check its routes and rules", set_up=filter_inside_client, status=2
+        "timeout", "routes and own firewall", set_up=filter_inside_client, status=2
     ),
     "syn-needs-mss": Trial(
         "works",
