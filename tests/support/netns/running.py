@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from agent.diagnostics.testbed.namespaces import NamespaceError
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 from agent.linux.sysctl import ROUTE_LOCALNET
 from agent.proxy.iptables.kernel import backend_choice
@@ -376,7 +377,14 @@ def iptables(namespace: Namespace, backend: str, *argv: str, family: str = "IPv4
     name = f"{program}-save" if argv[0] == "save" else program
     rest = argv[1:] if argv[0] == "save" else argv
     command = [f"xtables-{backend}-multi", name, *wait, *rest]
-    return namespace.run(command).stdout
+    try:
+        return namespace.run(command).stdout
+    except NamespaceError as error:
+        # iptables looks up the names of IP sets after it has read the rules, and in between, the
+        # agent can delete a rule and its set.
+        if "Set with index" not in str(error):
+            raise
+        return iptables(namespace, backend, *argv, family=family)
 
 
 def tables(namespace: Namespace, backend: str, family: str = "IPv4") -> Tables:
