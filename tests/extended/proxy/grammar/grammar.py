@@ -54,7 +54,7 @@ _PLACEHOLDERS = {
 }
 _PODS = "(?:-s <net>|-i <device>)"
 _NOT_PODS = "(?:! -s <net>|! -i <device>)"
-_PORTAL = "<proto> -d <ip> --dport <port>"
+_PORTAL = "<proto> -d <ip> --dport <port>(?: -m addrtype ! --dst-type LOCAL)?"
 _LOOPBACK = r"127\.0\.0\.0/8"
 _LAST = (
     '"kubernetes service nodeports; NOTE: this must be the last rule in this chain"'
