@@ -29,6 +29,7 @@ from agent.failover.reset_policy import ResetPolicy
 from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
 from agent.failover.table_syncer import TableSyncer
 from agent.linux.nftables_netlink import read_counter
+from agent.linux.worker import lasting_cases
 from agent.proxy.config.settings import node_settings
 from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.proxy.sync.events import (
@@ -191,8 +192,7 @@ class FailoverComponents:
         return fast_open_connections(family)
 
     def _report_errors(self, condition: FailoverCondition, workers: Iterable[Worker]) -> None:
-        cases = {error: {"error": error} for each in workers for error in each.lasting_errors()}
-        self._report(ConditionChecked(condition, cases))
+        self._report(ConditionChecked(condition, lasting_cases(workers)))
 
     def _update_workers(self, event: DestinationsChanged) -> None:
         """Tell the threads that probe nodes and reset connections about a sync."""

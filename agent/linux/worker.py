@@ -18,7 +18,9 @@ from agent.backoff import backoff_delay
 from agent.errors import KernelError, as_kernel_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
+
+    from agent.conditions import Cases
 
 T = TypeVar("T")
 
@@ -148,3 +150,8 @@ class Worker(ABC):
             cooldown_end = time.monotonic() + cooldown
             self._woken.wait(delay)  # usually outlasts the cooldown, so a poll sleeps only once
             self.sleep_unless_stopped(cooldown_end - time.monotonic())
+
+
+def lasting_cases(workers: Iterable[Worker]) -> Cases:
+    """Return a condition's case for each error with which one of ``workers`` keeps failing."""
+    return {error: {"error": error} for worker in workers for error in worker.lasting_errors()}

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.conditions import all_conditions
+from agent.linux.worker import lasting_cases
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
@@ -126,8 +127,6 @@ class Reporter:
 
         ``unbound`` has the error for each health check node port that can't be bound.
         """
-        errors = [error for cleaner in cleaners for error in cleaner.lasting_errors()]
-        cases = {error: {"error": error} for error in errors}
         ports = {
             f"{service} {address}:{port}": {
                 "service": str(service),
@@ -138,7 +137,7 @@ class Reporter:
             for (service, address, port), error in unbound.items()
         }
         with self._lock:
-            self._conditions.set(ProxyCondition.CONNTRACK_CLEANUP_FAILING, cases)
+            self._conditions.set(ProxyCondition.CONNTRACK_CLEANUP_FAILING, lasting_cases(cleaners))
             self._conditions.set(ProxyCondition.HEALTH_CHECK_PORT_UNBOUND, ports)
             self._check_health()
 
