@@ -54,7 +54,8 @@ _PLACEHOLDERS = {
 }
 _PODS = "(?:-s <net>|-i <device>)"
 _NOT_PODS = "(?:! -s <net>|! -i <device>)"
-_PORTAL = "<proto> -d <ip> --dport <port>(?: -m addrtype ! --dst-type LOCAL)?"
+_CLUSTER_IP = "<proto> -d <ip> --dport <port>"
+_PORTAL = f"{_CLUSTER_IP}(?: -m addrtype ! --dst-type LOCAL)?"
 _LOOPBACK = r"127\.0\.0\.0/8"
 _LAST = (
     '"kubernetes service nodeports; NOTE: this must be the last rule in this chain"'
@@ -106,7 +107,7 @@ def _saved_forms(where: str) -> list[str]:
 
 
 _NAT_SERVICES = [
-    f'-m comment --comment "<name> cluster IP" {_PORTAL} -j <internal>',
+    f'-m comment --comment "<name> cluster IP" {_CLUSTER_IP} -j <internal>',
     f'-m comment --comment "<name> external IP" {_PORTAL} -j <ext>',
     f'-m comment --comment "<name> loadbalancer IP" {_PORTAL} -j (?:<ext>|<fw>)',
     f"-m comment --comment {_LAST} -j KUBE-NODEPORTS",
