@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
-from agent.errors import KernelError, NetlinkError, as_kernel_error
+from agent.errors import KernelError, NetlinkError, as_kernel_error, error_from_errno
 from agent.linux.netlink import (
     FAMILIES,
     NetlinkSocket,
@@ -23,12 +23,13 @@ from agent.linux.netlink import (
     messages,
     nested_values,
     string,
+    value,
     values,
 )
 from agent.linux.nftables_netlink import decode_string
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from agent.addresses import Family
 
@@ -42,6 +43,7 @@ _HAS_CREATED = threading.Event()
 _CREATE = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_CREATE
 _DESTROY = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_DESTROY
 _LIST = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_LIST
+_HEADER = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_HEADER
 _ADD = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_ADD
 _PROTOCOL = attribute(1, b"\6")  # the oldest version that every kernel speaks
 _BIG_ENDIAN = 0x4000  # a flag in an attribute's type
@@ -79,6 +81,24 @@ def names() -> list[str]:
     return [decode_string(item[_NAME]) for item in _list(ipset.IPSET_FLAG_LIST_SETNAME, "")]
 
 
+def existing(candidates: Sequence[str]) -> list[str]:
+    """Return those of a few names that sets have. Unlike ``names``, this reads no other set."""
+    action = "looking up IP sets"
+    if not _may_have_sets():
+        return []
+    with NetlinkSocket() as channel:
+        bodies = [_PROTOCOL + string(_NAME, name) for name in candidates]
+        replies, errors = channel.query_batch(action, 0, _HEADER, bodies)
+    if failures := set(errors) - {errno.ENOENT}:
+        raise error_from_errno(action, failures.pop())
+    return [decode_string(value(reply, _NAME)) for reply in replies]
+
+
+def _may_have_sets() -> bool:
+    with as_kernel_error("checking for the ip_set module"):
+        return _HAS_CREATED.is_set() or _MODULE.exists()
+
+
 def usages(prefix: str) -> dict[str, SetUsage]:
     """Describe each set whose name starts with ``prefix``."""
     found = {}
@@ -91,9 +111,8 @@ def usages(prefix: str) -> dict[str, SetUsage]:
 
 
 def _list(flags: int, prefix: str) -> Iterator[dict[int, bytes]]:
-    with as_kernel_error("listing IP sets"):
-        if not (_HAS_CREATED.is_set() or _MODULE.exists()):
-            return
+    if not _may_have_sets():
+        return
     body = _PROTOCOL + _number(_FLAGS, flags)
     with NetlinkSocket() as channel:
         dump = channel.dump_all("listing IP sets", 0, _LIST, body)
@@ -136,8 +155,8 @@ def destroy(unwanted: Iterable[str]) -> None:
                     raise
 
 
-def _number(kind: int, value: int) -> bytes:
-    return attribute(kind | _BIG_ENDIAN, value.to_bytes(4, "big"))
+def _number(kind: int, number: int) -> bytes:
+    return attribute(kind | _BIG_ENDIAN, number.to_bytes(4, "big"))
 
 
 def copy_members(source: str, target: str) -> None:

@@ -9,22 +9,32 @@ from __future__ import annotations
 from agent.addresses import Family
 from agent.linux import ip_sets
 
-#: The name of each of kube-proxy's IP sets starts with ``KUBE-`` (``KUBE-6-`` for IPv6), followed
-#: by one of these. Matching on ``KUBE-`` alone would also catch kube-router's sets, such as
-#: ``KUBE-SRC-*``.
-_SET_PREFIXES = (
-    "LOOP-BACK",
+#: The name of each of kube-proxy's IP sets is ``KUBE-`` (``KUBE-6-`` for IPv6) and one of these.
+#: Looking them up is quicker than listing all sets, of which session affinity can make thousands.
+_SUFFIXES = (
     "CLUSTER-IP",
     "EXTERNAL-IP",
-    "LOAD-BALANCER",
-    "NODE-PORT",
-    "HEALTH-CHECK",
+    "EXTERNAL-IP-LOCAL",
+    "HEALTH-CHECK-NODE-PORT",
     "IPVS-IPS",
+    "LOAD-BALANCER",
+    "LOAD-BALANCER-FW",
+    "LOAD-BALANCER-LOCAL",
+    "LOAD-BALANCER-SOURCE-CIDR",
+    "LOAD-BALANCER-SOURCE-IP",
+    "LOOP-BACK",
+    "NODE-PORT-LOCAL-SCTP-HASH",
+    "NODE-PORT-LOCAL-TCP",
+    "NODE-PORT-LOCAL-UDP",
+    "NODE-PORT-SCTP-HASH",
+    "NODE-PORT-TCP",
+    "NODE-PORT-UDP",
 )
+#: kube-proxy cuts a longer name to the kernel's limit.
+_MAX_NAME_CHARS = 31
 
 
 def ipvs_set_names(family: Family) -> list[str]:
-    """Return the names of kube-proxy's IP sets. Raises KernelError if they can't be listed."""
+    """Return the names of kube-proxy's IP sets. Raises KernelError if they can't be looked up."""
     prefix = "KUBE-" if family is Family.V4 else "KUBE-6-"
-    prefixes = tuple(prefix + suffix for suffix in _SET_PREFIXES)
-    return [name for name in ip_sets.names() if name.startswith(prefixes)]
+    return ip_sets.existing([(prefix + suffix)[:_MAX_NAME_CHARS] for suffix in _SUFFIXES])

@@ -189,6 +189,17 @@ def test_agent_removes_leftovers_of_ipvs_mode(host: Host, backend: str, mode: st
     assert agent.logged("cannot remove kube-proxy leftovers, retrying") == []
 
 
+def test_an_ipv6_set_whose_name_kube_proxy_has_cut_short_is_removed(host: Host) -> None:
+    def add_set() -> None:
+        with IPSet() as sets:
+            sets.create("KUBE-6-LOAD-BALANCER-SOURCE-CID", stype="hash:ip")
+
+    host.namespace.call(add_set)
+    host.agent().start()
+
+    assert host.namespace.call(sets_and_interfaces) == (set(), False)
+
+
 def test_foreign_rule_keeps_only_the_leftovers_that_it_uses(host: Host) -> None:
     """An IP set can't be deleted while another program's rule refers to it.
 
