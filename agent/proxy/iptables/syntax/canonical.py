@@ -74,6 +74,8 @@ def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
 
 def _is_same_rule(text: str, other: str) -> bool:
     """Compare two rules. Parsing is slow, so first try the shortcuts that prove them the same."""
+    if text == other:
+        return True
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
     if target and target == other_target:
