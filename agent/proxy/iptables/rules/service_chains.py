@@ -81,7 +81,7 @@ class DispatchRule(msgspec.Struct, frozen=True, gc=False):
 class CompiledServicePort(msgspec.Struct, frozen=True, gc=False):
     """A Service port's own chains, and the rules that it adds to the shared dispatch chains."""
 
-    chains: tuple[NamedRules, ...] = ()  # all in the nat table
+    chains: tuple[NamedRules, ...] = ()  # all in the nat table; the SEP chains come last
     dispatch_rules: tuple[DispatchRule, ...] = ()
     round_robins: tuple[NamedRules, ...] = ()  # the subset of ``chains`` that uses round robin
     #: For each SEP chain with session affinity, its IP set, or "" if it has none.

@@ -4,8 +4,8 @@ Packets can see a table between any two steps, so the order never exposes a half
 
 1. Static chains come first, because the Services' chains jump to them.
 2. All chains of a Service form one step. They are rewritten in place, so jumps to them stay valid.
-   A Service with over 1,000 ports has several steps. No packet can tell, as it visits the chains of
-   only one port.
+   A Service with over 1,000 ports or sticky endpoints has several steps. No packet can tell, as it
+   visits the chains of only one port, and those of its endpoints are never written last.
 3. Each dispatch chain is written after the chains that it jumps to. A branch has all the rules for
    its prefix, so an updated branch works even while its parent is still outdated.
 4. Missing jumps from built-in chains are inserted once their targets exist.
@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING
 
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.base_chains import CANARY_TABLES, base_jumps
-from agent.proxy.iptables.rules.ruleset import iter_chains
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.starting_points import StartingPoints
 from agent.proxy.sync.transactions import Step
-from agent.text import batched
+from agent.text import batched, batched_by_length
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from agent.proxy.iptables.rules.base_chains import BaseJump
     from agent.proxy.iptables.rules.dispatch import ChainId, OwnedRules
     from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
+    from agent.proxy.iptables.rules.service_chains import CompiledServicePort, NamedRules
 
 TableStep = Step[TableUpdate]
 
@@ -43,6 +43,8 @@ _MIN_CHAIN_CHARS = 250
 _MIN_BRANCH_CHARS = 3500
 #: For each rule, iptables-nft searches a list of all the chains in its input. A port has several
 #: chains, so thousands of ports in one transaction would hold up all other Services.
+#: A sticky endpoint counts as a port, because the kernel searches all ``xt_recent`` lists for each
+#: of its rules, while it holds the lock that the other IP family needs too.
 _MAX_STEP_PORTS = 1000
 
 
@@ -55,8 +57,7 @@ def write_steps(
             yield _shared_step(chain, rules.shared(chain))
 
     for key in sorted(set(filter(None, chains.values()))) if table == "nat" else ():
-        for ports in batched(rules.services.get(key, {}).items(), _MAX_STEP_PORTS):
-            desired = iter_chains(dict(ports))
+        for desired in _chain_groups(rules.services.get(key, {}).values()):
             if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
                 yield _step(TableUpdate(table, dict(outdated)), [key])
 
@@ -66,6 +67,19 @@ def write_steps(
 
     if lines := [f"-I {jump.source} {jump.rule}" for jump in jumps if jump.table == table]:
         yield _step(TableUpdate(table, lines=lines))
+
+
+def _chain_groups(ports: Iterable[CompiledServicePort]) -> Iterator[Iterable[NamedRules]]:
+    """Divide the chains of a Service's ports among its steps."""
+    groups = batched_by_length(
+        ports, length=lambda port: len(port.client_sets) or 1, limit=lambda: _MAX_STEP_PORTS
+    )
+    for group in groups:
+        desired = [chain for port in group for chain in port.chains]
+        if (sticky := len(group[0].client_sets)) > _MAX_STEP_PORTS:  # then it is the only port
+            yield from batched(desired[-sticky:], _MAX_STEP_PORTS)
+            del desired[-sticky:]
+        yield desired
 
 
 def unused_chains(rules: RuleSet, chains: ChainOwners) -> list[ChainId]:

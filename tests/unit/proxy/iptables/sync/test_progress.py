@@ -70,6 +70,23 @@ def test_thousands_of_ports_take_several_batches_that_split_no_port() -> None:
     assert counts == [(1000, 1000), (200, 200)]
 
 
+@pytest.mark.parametrize(
+    ("port_count", "pods", "expected"),
+    [(3, 400, [(2, 800), (1, 400)]), (1, 1200, [(0, 1000), (0, 200), (1, 0)])],
+)
+def test_thousands_of_sticky_endpoints_take_several_batches(port_count, pods, expected) -> None:
+    ports = [{"name": f"p{number}", "port": number + 1} for number in range(port_count)]
+    ips = [f"10.1.{number // 200}.{number % 200 + 1}" for number in range(pods)]
+    node = IptablesNode(batch=1)
+    node.put(ports=ports, sessionAffinity="ClientIP")
+    node.store.put_slice(endpoint_slice(*ips[:600], ports=ports))
+    node.store.put_slice(endpoint_slice(*ips[600:], name="more", ports=ports))
+    node.sync()
+
+    counts = [(text.count(":KUBE-SVC-"), text.count(":KUBE-SEP-")) for text in node.kernel.inputs]
+    assert list(filter(any, counts)) == expected
+
+
 @pytest.mark.parametrize("layout", ["flat", "tree"])
 def test_a_rewrite_interrupts_no_service(layout: Layout) -> None:
     node = IptablesNode(COUNT, batch=1000, layout=layout)
