@@ -7,14 +7,23 @@ queue keeps only the latest event for each object, and serves namespaces round-r
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import queue
 import threading
+import time
 from collections import OrderedDict
+from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Key, Kind, key_of
 from agent.proxy.cluster.source import Deleted, Event, ListReplaced, ObjectRejected, Upserted
 from agent.proxy.sync.events import WorkerEvent
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+#: Time limit for handling one batch of events, so that a steady stream can't starve syncs.
+_MAX_BATCH_SECONDS = 1.0
 
 #: What the main loop receives. None only wakes it, for example to handle a signal.
 QueuedEvent = Event | WorkerEvent | None
@@ -78,6 +87,18 @@ class EventQueue:
         if isinstance(event, ListReplaced):
             self._list_slot.release()
         return event
+
+    def batch(self, timeout: float = 0.0) -> Iterator[Event | WorkerEvent]:
+        """Wait up to ``timeout`` seconds, then yield events until none is left or time is up."""
+        with contextlib.suppress(queue.Empty):
+            event = self.get(timeout)
+            deadline = time.monotonic() + _MAX_BATCH_SECONDS
+            while True:
+                if event is not None:
+                    yield event
+                if time.monotonic() > deadline:
+                    return
+                event = self.get(0.0)
 
     def close(self) -> None:
         """Unblock any producers that are waiting in ``put``, so that their threads can exit."""

@@ -11,7 +11,6 @@ stop working without anyone noticing.
 from __future__ import annotations
 
 import contextlib
-import queue
 import threading
 import time
 from typing import TYPE_CHECKING
@@ -29,9 +28,6 @@ if TYPE_CHECKING:
     from agent.proxy.config.loader import FileWatch
 
 log = logs.get()
-
-#: Time limit for handling events in one iteration, so that a steady stream can't starve syncs.
-_MAX_EVENT_BATCH_SECONDS = 1.0
 
 
 class MainLoop:
@@ -100,15 +96,10 @@ class MainLoop:
         controller = self._components.controller
         due_at = min(controller.next_due_at(), self._components.full_audit.due_at)
         timeout = min(max(due_at - time.monotonic(), 0.0), STEP_PERIOD)
-        with contextlib.suppress(queue.Empty):
-            event = self._events.get(timeout)
-            deadline = time.monotonic() + _MAX_EVENT_BATCH_SECONDS
-            while not self._signals.is_stopping():
-                if event is not None:
-                    controller.handle(event)
-                if time.monotonic() > deadline:
-                    break
-                event = self._events.get(0.0)
+        for event in self._events.batch(timeout):
+            if self._signals.is_stopping():
+                break
+            controller.handle(event)
 
         if self._signals.log_status:
             self._signals.log_status = False

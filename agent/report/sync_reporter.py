@@ -49,6 +49,7 @@ class _FamilyState:
     status: FamilyStatus
     local_services: LocalServices
     reasons: Counter[str] = field(default_factory=Counter)  # why the next sync is needed
+    covered: Counter[str] = field(default_factory=Counter)  # those that the running sync covers
     failure: dict[str, object] = field(default_factory=dict)  # the last sync's, as log fields
     has_failed_check: bool = False  # since the last audit that succeeded
     size_limit_logged: bool = False  # the "transaction too large" warning has been logged
@@ -71,14 +72,6 @@ class SyncReporter:
     def observe(self, event: events.SyncEvent) -> None:
         """Report an event, or ignore it if it has no bearing on syncs."""
         match event:
-            case events.ObjectsChanged():
-                self._objects_changed(event)
-            case events.ListChecked(kind) if kind in self._unlisted:
-                self._first_listed(kind)
-            case events.NodeConfigChanged(view):
-                self._families[view.family].reasons["node settings changed"] += 1
-            case events.EjectionChanged(family):
-                self._families[family].reasons["ejected nodes changed"] += 1
             case events.SyncRequested(family, has_services):
                 self._report_failure(family, has_services=has_services)
             case events.Synced():
@@ -89,6 +82,21 @@ class SyncReporter:
                 self._audited(event)
             case events.AuditFailed():
                 self._audit_failed(event)
+            case _:
+                self._track_reasons(event)
+
+    def _track_reasons(self, event: events.SyncEvent) -> None:
+        match event:
+            case events.ObjectsChanged():
+                self._objects_changed(event)
+            case events.ListChecked(kind) if kind in self._unlisted:
+                self._first_listed(kind)
+            case events.NodeConfigChanged(view):
+                self._families[view.family].reasons["node settings changed"] += 1
+            case events.EjectionChanged(family):
+                self._families[family].reasons["ejected nodes changed"] += 1
+            case events.DestinationsChanging(family):  # a sync begins
+                self._families[family].covered = self._families[family].reasons.copy()
 
     def _first_listed(self, kind: Kind) -> None:
         self._unlisted.remove(kind)
@@ -131,7 +139,7 @@ class SyncReporter:
         )
 
         state = self._families[family]
-        state.reasons.clear()
+        state.reasons -= state.covered
         state.status.last_sync = rfc3339(now)
         state.status.failures = 0
         state.status.sync_error = ""
@@ -262,7 +270,7 @@ class SyncReporter:
             default = "retry of quarantined Services"
         elif status.check_error:
             default = "rules could not be checked"
-        reasons = self._families[family].reasons.most_common() or [(default, 1)]
+        reasons = self._families[family].covered.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
 
     def _audited(self, event: events.Audited) -> None:

@@ -387,8 +387,11 @@ class PendingTriggerTimes:
         self._times.append(moment)
         return True
 
-    def take(self) -> list[float]:
-        """Return and clear the recorded Unix timestamps. Call this after a successful sync."""
-        times = self._times
-        self._times = []
+    def __len__(self) -> int:
+        return len(self._times)
+
+    def take(self, count: int = MAX_TRIGGER_TIMES) -> list[float]:
+        """Remove and return the first ``count`` Unix timestamps, once a sync has covered them."""
+        times = self._times[:count]
+        del self._times[:count]
         return times

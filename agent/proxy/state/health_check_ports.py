@@ -45,7 +45,7 @@ class HealthCheckPortState:
         return changed
 
     def update(self, records: Iterable[ServiceRecord], quarantined: AbstractSet[Key]) -> None:
-        """Refresh ``services`` after a successful sync.
+        """Refresh ``services``, which may be published once the rules are in the kernel.
 
         Args:
             records: The Services that were changed or deleted.

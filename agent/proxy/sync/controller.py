@@ -1,6 +1,7 @@
 """Apply watch events to the store, and tell each IP family when its rules need a sync.
 
-Everything here runs on the main thread, so there are no locks.
+Everything here runs on the main thread, so there are no locks. The IP families take turns, and a
+long sync pauses between two transactions, so that it doesn't hold up the other family's changes.
 
 Nothing is written until the initial lists of Services, EndpointSlices and Nodes have arrived.
 Syncing earlier would delete valid rules left by the previous process. It could also write wrong
@@ -31,7 +32,7 @@ from agent.proxy.state.store import Oversized, Problems, Store, StoreChange, joi
 from agent.proxy.sync import events
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Container, Iterable, Sequence
 
     from agent.proxy.sync.events import ReportEvent
     from agent.proxy.sync.family_loop import FamilyLoop
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 #: Maximum interval between calls to ``Controller.step``, in seconds. Even an idle agent has to call
 #: it, to poll for drift.
 STEP_PERIOD = 0.5
+#: How long a sync may keep starting transactions before it pauses for the other IP family.
+_TURN_SECONDS = 1.0
 
 
 @dataclass(eq=False, kw_only=True)
@@ -63,6 +66,9 @@ class Controller:
         self._listed: set[Kind] = set()
         #: The Services that exceed a size limit, as last reported in ``OversizedChanged``.
         self._oversized: Oversized = {}
+        self._turn: FamilyLoop | None = None  # the family that ``step`` is running
+        self._turn_ends_at = math.inf
+        self._is_node_outdated = False
 
     @property
     def ready(self) -> bool:
@@ -85,9 +91,38 @@ class Controller:
         for family in self.families:
             if family.scheduler.audit_at <= self.clock():
                 self._refresh_node([family])  # the kernel's facts change without an event
-            family.step()
+            self._take_turn(family)
+            if self._is_node_outdated:
+                self._refresh_node(self.families)
 
         self.store.forget({family.name: family.generation for family in self.families})
+
+    def _take_turn(self, family: FamilyLoop) -> None:
+        self._turn, self._turn_ends_at = family, self.clock() + _TURN_SECONDS
+        try:
+            family.step()
+        finally:
+            self._turn, self._turn_ends_at = None, math.inf
+
+    def give_way(self, queued: Iterable[Event | events.WorkerEvent]) -> None:
+        """Call before each transaction. If the sync is long, apply events and run the other family.
+
+        The paused sync has already compiled its rules, so the events only affect its successor.
+        """
+        if self.clock() < self._turn_ends_at:
+            return
+        # The other sync can't pause in turn. A full one may be just as long, so it has to wait.
+        others = [
+            other
+            for other in self.families
+            if other is not self._turn and not other.syncer.needs_full
+        ]
+        self._turn_ends_at = math.inf
+        for event in queued if others else ():
+            self.handle(event)
+        for other in others:
+            other.step_briefly()
+        self._turn_ends_at = self.clock() + _TURN_SECONDS
 
     # Events ------------------------------------------------------------------------------
 
@@ -262,6 +297,10 @@ class Controller:
         return {key: self.node.problems(node)}
 
     def _refresh_node(self, families: Sequence[FamilyLoop]) -> None:
+        # A paused sync has to finish with the configuration that it started with.
+        self._is_node_outdated = self._turn is not None
+        if self._is_node_outdated:
+            return
         change = self.node.refresh(families)
         self._report_problems(Kind.SERVICE, change.problems)
         self._request_sync(change.families)

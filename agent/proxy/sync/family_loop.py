@@ -99,6 +99,11 @@ class FamilyLoop:
         if self.scheduler.sync_at() <= self.clock():
             self.sync()
 
+    def step_briefly(self) -> None:
+        """Run a partial sync if one is due, and nothing else, as another family is waiting."""
+        if self.scheduler.sync_at() <= self.clock():
+            self.sync()
+
     def request_sync(self) -> None:
         """Have ``step`` run a sync as soon as the schedule allows."""
         self.scheduler.request()
@@ -127,8 +132,13 @@ class FamilyLoop:
         self._report_request()
         started = self.clock()
 
-        # Failover must stop sending retries to an endpoint before the Service's rules drop it.
+        # The store can change while a long sync pauses, so first note what this one covers.
         pending = self.destinations.pending(self.store, self.syncer.node)
+        trigger_count = len(self.triggers)
+        records = self.store.snapshot(self.generation).records
+        self._health_ports.update(records, self.destinations.quarantined)
+
+        # Failover must stop sending retries to an endpoint before the Service's rules drop it.
         self.report(events.DestinationsChanging(self.name, pending.changes))
         is_first = not self.is_synced
         if is_first:
@@ -153,10 +163,12 @@ class FamilyLoop:
         self._publish_destinations(pending, abandoned, is_restored=full or is_repair)
         seconds = self.clock() - started
         changed = [change.service for change in pending.changes]
-        triggers = self.triggers.take()
+        triggers = self.triggers.take(trigger_count)
         self.report(events.Synced(self.name, result, self.syncer, seconds, triggers, changed))
         self._publish_health_ports()
-        self.generation = self.store.generation
+        self.generation = pending.generation
+        if self.scheduler.is_requested:
+            self._report_request()
 
     def _note_abandoned(self, pending: PendingChanges) -> None:
         """Remember the addresses that the first sync will remove, or that a failed attempt did."""
@@ -192,8 +204,7 @@ class FamilyLoop:
         )
 
     def _publish_health_ports(self) -> None:
-        changed = self.store.snapshot(self.generation).records
-        self._health_ports.update(changed, self.destinations.quarantined)
+        self._health_ports.update((), self.destinations.quarantined)
         if self._health_ports.take_changed():
             self.report(events.HealthPortsChanged(self.name, self._health_ports.services))
 

@@ -100,6 +100,7 @@ class SyncScheduler:
         self._started_at = -math.inf
         self._cpu_at_start = 0.0
         self._requested = False
+        self._is_urgent = False  # the request bypasses the minimum interval
         self._earliest = -math.inf
         self._interval_ends_at = -math.inf  # when the next sync could start without burst credit
         self._retry_at = math.inf  # when a sync is due even without a request
@@ -108,14 +109,18 @@ class SyncScheduler:
         self._is_recovery_full = False
         self.is_repair_pending = False  # drift was found, and no sync has succeeded since
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether a sync has been requested since the last one started."""
+        return self._requested or self._is_urgent
+
     def request(self) -> None:
         """Request a sync as soon as the minimum interval and any recovery backoff allow."""
         self._requested = True
 
     def request_now(self) -> None:
         """Request a sync that bypasses the minimum interval, but not the recovery backoff."""
-        self._requested = True
-        self._earliest = -math.inf
+        self._is_urgent = True
 
     def postpone(self, seconds: float) -> None:
         """Start no sync for this long, except for a repair, a retry or ``request_now``."""
@@ -131,12 +136,14 @@ class SyncScheduler:
         """Return when the next sync is due, or infinity if none is scheduled."""
         if self._is_recovery_full:  # any earlier sync would be that full one, ahead of its backoff
             return self._recover_at
+        if self._is_urgent:
+            return min(self._clock(), self._recover_at)
         at = self._clock() if self._requested else self._retry_at
         return min(max(at, self._earliest), self._recover_at)
 
     def started(self) -> None:
         """Record the start of a sync. Later requests are for the next one."""
-        self._requested = False
+        self._requested = self._is_urgent = False
         self._recover_at = math.inf
         self._started_at = self._clock()
         self._cpu_at_start = self._cpu_clock()

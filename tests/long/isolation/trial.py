@@ -1,7 +1,8 @@
 """Run a tenant's Services through creation, a restart and deletion, next to an ordinary Service.
 
-In each of these *phases*, the ordinary Service is changed a few times in a row. Its *delay* is the
-longest time from such a change until a real connection follows it.
+In each of these *phases*, the ordinary Service is changed a few times in a row, and until onenth
+has written the tenant's rules. Its *delay* is the longest time from such a change until a real
+connection follows it.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ route add ::/0 dev eth0
 _ORDINARY_IP = "10.96.0.10"
 #: The first change waits for the tenant's IPv4 rules, and later ones for whatever follows them.
 _CHANGES_PER_PHASE = 3
+_PAUSE_SECONDS = 0.5
 #: Log events which show that the agent couldn't simply write the rules. So does any error.
 _BAD_WARNINGS = ("quarantined", "too large", "cannot read", "cannot delete", "fail")
 
@@ -114,8 +116,17 @@ class Trial:
 
     def rule_count(self) -> int:
         """Return the number of rules, and of set and map elements, that onenth has written."""
-        families = json.loads(self.proxy.get("/statusz", 10249).body)["families"]
-        return sum(sum(family["rules"].values()) for family in families)
+        return sum(sum(family["rules"].values()) for family in self._families())
+
+    def _families(self) -> list[Object]:
+        return json.loads(self.proxy.get("/statusz", 10249).body)["families"]
+
+    def _is_writing(self) -> bool:
+        """Return whether onenth has yet to finish a sync in IPv6, which only the tenant uses."""
+        if isinstance(self.proxy, KubeProxy):
+            return False
+        (ipv6,) = (family for family in self._families() if family["family"] == "IPv6")
+        return ipv6["pending_seconds"] is not None
 
     def resident_bytes(self) -> int:
         """Return the proxy's resident memory."""
@@ -141,8 +152,14 @@ class Trial:
 
     def _measure(self, action: Callable[[], object], patience: float) -> Phase:
         cpu_before = self._cpu_seconds()
+        deadline = time.monotonic() + patience
         action()
         delays = [self._change_ordinary_service(patience) for _ in range(_CHANGES_PER_PHASE)]
+        while self._is_writing():
+            if time.monotonic() > deadline:
+                raise StalledError(f"the tenant's rules weren't written within {patience:.0f} s")
+            time.sleep(_PAUSE_SECONDS)
+            delays.append(self._change_ordinary_service(patience))
         return Phase(max(delays), self._cpu_seconds() - cpu_before)
 
     def _change_ordinary_service(self, patience: float) -> float:

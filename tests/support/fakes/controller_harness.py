@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import TYPE_CHECKING, Any
 
@@ -27,11 +28,13 @@ from tests.support.decoded import NODE
 from tests.support.fakes.kernel import FakeKernel, without_stamp
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from agent.proxy.cluster.objects import Key, Object
     from agent.proxy.cluster.source import Event
     from agent.proxy.iptables.rules.ruleset import Layout
     from agent.proxy.state.services import Problem
-    from agent.proxy.sync.events import SyncEvent
+    from agent.proxy.sync.events import SyncEvent, WorkerEvent
 
 V4, V6 = Family.V4, Family.V6
 #: The agent's simulated startup time, as a Unix timestamp.
@@ -109,6 +112,7 @@ class ControllerHarness:
         notes: The events that the controller has reported.
         abandoned: The UDP addresses that only the previous rules have.
         foreign_commits: How often other programs have changed the rules, or None if unknown.
+        queued: The events that a long sync finds when it pauses.
     """
 
     def __init__(self, layout: Layout = "flat", **settings: Any) -> None:
@@ -120,6 +124,7 @@ class ControllerHarness:
         self.leftovers = {family: FakeLeftovers() for family in Family}
         self.abandoned = AbandonedAddresses(frozenset(), frozenset())
         self.foreign_commits: int | None = 0
+        self.queued: list[Event | WorkerEvent] = []
         self.settings = NodeSettings(name=NODE, **settings)
         self.store = Store(NODE)
         self.periods = SyncPeriods(min_period=1.0, audit_period=30.0)
@@ -149,7 +154,9 @@ class ControllerHarness:
         return FamilyLoop(
             name=family,
             store=self.store,
-            syncer=IptablesSyncer(RuleSet(view, self._layout), self.kernels[family], clock),
+            syncer=IptablesSyncer(
+                RuleSet(view, self._layout), self.kernels[family], clock, measure=self._transaction
+            ),
             scheduler=SyncScheduler(self.periods, clock),
             triggers=PendingTriggerTimes(EPOCH),
             takeover=Takeover(self.leftovers[family]),
@@ -158,6 +165,14 @@ class ControllerHarness:
             report=self.publish,
             clock=clock,
         )
+
+    def _transaction(self, _text: str) -> contextlib.AbstractContextManager[None]:
+        self.controller.give_way(self._take_queued())
+        return contextlib.nullcontext()
+
+    def _take_queued(self) -> Iterator[Event | WorkerEvent]:
+        while self.queued:
+            yield self.queued.pop(0)
 
     def handle(self, *events: Event) -> None:
         """Deliver API events to the controller, then run any syncs and audits that are due."""

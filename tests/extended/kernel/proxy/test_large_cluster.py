@@ -7,13 +7,14 @@ full sync into several transactions.
 from __future__ import annotations
 
 import signal
+import time
 from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.netns.running import BACKENDS, Host, Tables
 from tests.support.netns.shim import Shim
-from tests.support.objects import generated_cluster
+from tests.support.objects import endpoint_slice, generated_cluster, service
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -98,3 +99,21 @@ def test_sigterm_between_transactions_leaves_no_incomplete_service(
     assert "KUBE-SVC" not in str(during["nat"].get("KUBE-SERVICES"))
     assert has_all_endpoints(agent.tables())
     assert len(service_chains(agent.tables())) == SERVICES
+
+
+def test_a_long_ipv6_sync_lets_an_ipv4_change_through(host: Host, tmp_path: Path) -> None:
+    """The first IPv6 sync is slow to write the nat table, and then hangs in the filter table."""
+    host.api.put(service("served", "fd00:96::1"), endpoint_slice("served", "fd00:128::1"))
+    host.api.put(service("rejected", "fd00:96::2"))
+    shim = Shim(tmp_path)
+    shim.hold("fd00:96::1")
+    agent = host.agent(prefix=shim.prefix).launch()
+    until(lambda: any("fd00:96::1" in text for text in shim.inputs()), what=agent.recent_log)
+    host.api.put(service("late", "10.96.0.9"))
+    time.sleep(2)  # longer than a turn
+    shim.hold("fd00:96::2")
+    try:
+        until(lambda: "10.96.0.9" in str(agent.tables()), what=agent.recent_log)
+        assert {line["family"] for line in agent.logged("synced")} == {"IPv4"}
+    finally:
+        shim.hold(None)
