@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 import functools
 import socket
-import time
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -72,11 +71,12 @@ class Request(NamedTuple):
     body: bytes
 
 
-class Counted(NamedTuple):
-    """The packet count of an element that has a counter, and the monotonic time of its expiry."""
+class Entry(NamedTuple):
+    """An element, the seconds until it expires, and its counter's value. Either is 0 if absent."""
 
+    key: SetKey
+    ttl: float
     packets: int
-    expires_at: float
 
 
 def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
@@ -132,36 +132,21 @@ class NftSet(NamedTuple):
             if error.number != errno.ENOENT:
                 raise
             return {}
-        return dict(self._decode(messages(data)))
+        return {key: ttl for key, ttl, _ in self._decode(messages(data))}
 
-    def read_up_to(self, channel: NetlinkSocket, limit: int) -> dict[SetKey, float] | None:
-        """Like ``read``, but give up and return None if there are more than ``limit`` elements.
+    def scan(self, channel: NetlinkSocket) -> Iterator[Entry]:
+        """Yield the well-formed elements. The socket can't be reused if the caller stops early.
 
-        Giving up abandons the dump partway through, so the socket can't be reused.
-
-        The kernel marks a dump as interrupted if any nftables table changes while it runs. This
-        method doesn't retry in that case, so the result may be missing elements.
+        The kernel marks a dump as interrupted if any nftables table changes while it runs. Unlike
+        ``read``, this method doesn't retry in that case, so it may miss elements.
         """
-        elements: dict[SetKey, float] = {}
-        for part in self._dump_once(channel):
-            elements.update(self._decode(messages(part)))
-            if len(elements) > limit:
-                return None
-        return elements
-
-    def counters(self, channel: NetlinkSocket) -> dict[SetKey, Counted]:
-        """Read a set whose elements have counters. Like ``read_up_to``, this can miss some."""
-        elements: dict[SetKey, Counted] = {}
-        for part in self._dump_once(channel):
-            now = time.monotonic()
-            for attributes in _element_attributes(messages(part)):
-                key, ttl = self._element(attributes)
-                expression = values(attributes.get(_NFTA_SET_ELEM_EXPR, b""), 0)
-                counter = values(expression.get(_NFTA_EXPR_DATA, b""), 0)
-                packets = int.from_bytes(counter.get(_NFTA_COUNTER_PACKETS, b""), "big")
-                if key:
-                    elements[key] = Counted(packets, now + ttl)
-        return elements
+        parts = channel.dump(self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names())
+        try:
+            for part in parts:
+                yield from (entry for entry in self._decode(messages(part)) if entry.key)
+        except NetlinkError as error:
+            if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
+                raise
 
     def expirations(self, channel: NetlinkSocket, keys: Sequence[SetKey]) -> dict[SetKey, float]:
         """Look up the given keys, and map each element found to the seconds until it expires."""
@@ -177,17 +162,8 @@ class NftSet(NamedTuple):
             )
             if failures := set(errors) - {errno.ENOENT}:
                 raise error_from_errno(action, min(failures))
-            elements.update(self._decode(replies))
+            elements.update((key, ttl) for key, ttl, _ in self._decode(replies))
         return elements
-
-    def _dump_once(self, channel: NetlinkSocket) -> Iterator[bytes]:
-        try:
-            yield from channel.dump(
-                self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names()
-            )
-        except NetlinkError as error:
-            if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
-                raise
 
     def _requests(self, kind: int, elements: Iterable[SetKey]) -> Iterator[Request]:
         remaining = iter(elements)
@@ -229,17 +205,17 @@ class NftSet(NamedTuple):
         ]
         return attribute(_NFTA_SET_ELEM_LIST_ELEMENTS, *encoded, nested=True)
 
-    def _decode(self, replies: Iterable[bytes]) -> Iterator[tuple[SetKey, float]]:
-        return map(self._element, _element_attributes(replies))
-
-    def _element(self, attributes: dict[int, bytes]) -> tuple[SetKey, float]:
-        """Return an element's fields, and the seconds until it expires."""
-        packed = values(attributes.get(_NFTA_SET_ELEM_KEY, b""), 0).get(_NFTA_DATA_VALUE, b"")
-        if self.value:
-            packed = packed.ljust(_PORT_SIZE, b"\0")  # a port-only key arrives unpadded
-            packed += values(attributes.get(_NFTA_SET_ELEM_DATA, b""), 0).get(_NFTA_DATA_VALUE, b"")
-        milliseconds = int.from_bytes(attributes.get(_NFTA_SET_ELEM_EXPIRATION, b""), "big")
-        return self._unpack(packed), milliseconds / 1000
+    def _decode(self, replies: Iterable[bytes]) -> Iterator[Entry]:
+        for reply in replies:
+            for element in nested_values(values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
+                attributes = values(element, 0)
+                packed = _nested(attributes, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
+                if self.value:
+                    packed = packed.ljust(_PORT_SIZE, b"\0")  # a port-only key arrives unpadded
+                    packed += _nested(attributes, _NFTA_SET_ELEM_DATA, _NFTA_DATA_VALUE)
+                milliseconds = int.from_bytes(attributes.get(_NFTA_SET_ELEM_EXPIRATION, b""), "big")
+                packets = _packets(attributes) if _NFTA_SET_ELEM_EXPR in attributes else 0
+                yield Entry(self._unpack(packed), milliseconds / 1000, packets)
 
     def _unpack(self, packed: bytes) -> SetKey:
         """Decode an element's fields, or return ``()`` if the data is too short for an IP field.
@@ -262,10 +238,13 @@ class NftSet(NamedTuple):
         return tuple(parts)
 
 
-def _element_attributes(replies: Iterable[bytes]) -> Iterator[dict[int, bytes]]:
-    for reply in replies:
-        for element in nested_values(values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
-            yield values(element, 0)
+def _packets(attributes: dict[int, bytes]) -> int:
+    counter = values(_nested(attributes, _NFTA_SET_ELEM_EXPR, _NFTA_EXPR_DATA), 0)
+    return int.from_bytes(counter.get(_NFTA_COUNTER_PACKETS, b""), "big")
+
+
+def _nested(attributes: dict[int, bytes], outer: int, inner: int) -> bytes:
+    return values(attributes.get(outer, b""), 0).get(inner, b"")
 
 
 def _pack(family: int, fields: SetKey) -> bytes:

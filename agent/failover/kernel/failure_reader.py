@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from agent.addresses import Family
     from agent.failover.sets import SetKey
-    from agent.linux.nftables_sets import Counted
 
 #: The time between readings, and so how long a destination must be silent to count as unanswered.
 _PERIOD_SECONDS = 5.0
@@ -124,6 +123,8 @@ class FailureReader(Worker):
         for key, (packets, expires_at) in self._read(sets.INVALID_OTHER.name, str, str).items():
             yield InvalidFlow(str(key[0]), str(key[1]), packets, rfc3339(expires_at + offset))
 
-    def _read(self, name: str, *fields: type) -> dict[SetKey, Counted]:
+    def _read(self, name: str, *fields: type) -> dict[SetKey, tuple[int, float]]:
+        """Map each element of a set to its count, and the monotonic time of its expiry."""
         with self._socket as sock:
-            return NftSet(self._family, FAILOVER_TABLE, name, fields).counters(sock)
+            entries = NftSet(self._family, FAILOVER_TABLE, name, fields).scan(sock)
+            return {key: (packets, time.monotonic() + ttl) for key, ttl, packets in entries}

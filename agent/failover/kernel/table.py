@@ -6,9 +6,9 @@ KernelError if a netlink request fails, and treats a missing set as empty.
 
 from __future__ import annotations
 
-import sys
 import time
 from importlib import resources
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
@@ -95,12 +95,10 @@ class ReplyReader:
         through, so the socket can't be reused.
         """
         unresponsive_set = NftSet(family, FAILOVER_TABLE, sets.UNRESPONSIVE.name, (str,))
-        elements = unresponsive_set.read_up_to(self._socket, limit)
-        if elements is None:
+        entries = list(islice(unresponsive_set.scan(self._socket), limit + 1))
+        if len(entries) > limit:
             return None
-        return {
-            str(key[0]): sets.UNRESPONSIVE.seconds - ttl for key, ttl in elements.items() if key
-        }
+        return {str(ip): sets.UNRESPONSIVE.seconds - ttl for (ip,), ttl, _ in entries}
 
     def connections(self, family: Family, source: DynamicSet) -> dict[SetKey, float]:
         """Map each connection in a set, such as ``stalled``, to when a rule last added it.
@@ -110,9 +108,7 @@ class ReplyReader:
         """
         nft_set = NftSet(family, FAILOVER_TABLE, source.name, (str, int, str, int))
         now = time.monotonic()
-        # Unlike ``read``, this doesn't fail if another table keeps changing during the dump.
-        elements = nft_set.read_up_to(self._socket, sys.maxsize) or {}
-        return {key: now - (source.seconds - ttl) for key, ttl in elements.items() if key}
+        return {key: now - (source.seconds - ttl) for key, ttl, _ in nft_set.scan(self._socket)}
 
     def endpoints(self, family: Family, source: DynamicSet, ips: Iterable[str]) -> dict[str, float]:
         """Map each of ``ips`` that is in a set to the monotonic time when a rule added it."""

@@ -87,3 +87,12 @@ def test_missing_set_is_empty_but_cannot_be_written(namespace: Namespace) -> Non
         assert elements.read(channel) == {}
         with pytest.raises(NetlinkError, match="changing elements"):
             commit(channel, Family.V4, "t", elements.adding([(80,)]))
+
+
+def test_scan_yields_the_counter_and_time_left_of_each_element(namespace: Namespace) -> None:
+    declaration = "typeof tcp dport; timeout 1h; elements = { 80 counter packets 7 bytes 9 };"
+    namespace.run(["nft", f"table ip t {{ set s {{ counter; {declaration} }}; }}"])
+    with namespace.call(NetlinkSocket) as channel:
+        (entry,) = NftSet(Family.V4, "t", "s", [int]).scan(channel)
+    assert (entry.key, entry.packets) == ((80,), 7)
+    assert entry.ttl == pytest.approx(3600, abs=300)

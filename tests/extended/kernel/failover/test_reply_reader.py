@@ -1,0 +1,25 @@
+"""Tests for reading the endpoints that the failover table has recorded as unresponsive."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.addresses import Family
+from agent.failover.kernel.table import ReplyReader
+from agent.linux.netlink import NetlinkSocket
+
+if TYPE_CHECKING:
+    from agent.diagnostics.testbed.namespaces import Namespace
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(1, None), (2, {"10.0.0.1", "10.0.0.2"})])
+def test_unresponsive_endpoints_are_only_listed_up_to_the_limit(
+    namespace: Namespace, limit: int, expected: set[str] | None
+) -> None:
+    declaration = "typeof ip daddr; elements = { 10.0.0.1, 10.0.0.2 };"
+    namespace.run(["nft", f"table ip onenth-failover {{ set unresponsive {{ {declaration} }}; }}"])
+    with namespace.call(NetlinkSocket) as channel:
+        durations = ReplyReader(channel).unresponsive(Family.V4, limit)
+    assert (durations and durations.keys()) == expected
