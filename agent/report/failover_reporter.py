@@ -16,9 +16,7 @@ from agent.report.agent_status import MAX_ERROR_CHARS, OtherNodes, UnprotectedNo
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from agent.addresses import Family
-    from agent.report.agent_status import FamilyStatus
-    from agent.report.metrics import Metrics
+    from agent.report.outputs import Outputs
 
 log = logs.get()
 
@@ -49,33 +47,17 @@ _ADDRESS_ADVICE = {
 class FailoverReporter:
     """Handles failover events. ``agent.report.reporter.Reporter`` calls it while holding a lock.
 
-    ``statuses`` holds each IP family's part of the ``/statusz`` document, and is updated in place.
-    ``record`` logs a message and adds it to the recent log entries in ``/statusz``. Call it as
-    ``record(log.warning, "message", **fields)``.
-
     Attributes:
         other_nodes: The latest probe results, for ``Status.other_nodes``.
     """
 
-    def __init__(
-        self,
-        level: FailoverLevel,
-        statuses: Mapping[Family, FamilyStatus],
-        *,
-        metrics: Metrics,
-        record: Callable[..., None],
-        create_event: Callable[[NodeEvent], None],
-        clock: Callable[[], float],
-    ) -> None:
+    def __init__(self, level: FailoverLevel, outputs: Outputs, clock: Callable[[], float]) -> None:
         self.other_nodes = OtherNodes()
-        self._statuses = statuses
-        self._metrics = metrics
-        self._record = record
-        self._create_event = create_event
+        self._out = outputs
         self._log_limit = RateLimit(_LINES_PER_SECOND, _LINE_BURST, clock)
         self._event_limit = RateLimit(_EVENTS_PER_SECOND, _EVENT_BURST, clock)
         self._suppressed = 0  # log lines dropped by the rate limit since the last one written
-        for status in statuses.values():
+        for status in outputs.statuses.values():
             status.failover = str(level)
             status.failover_pending = level is not FailoverLevel.NONE
 
@@ -89,22 +71,22 @@ class FailoverReporter:
             case events.FailoverChecked():
                 self.checked(event)
             case events.FailoverSetsChecked(family, names):
-                self._statuses[family].failover_full_sets = names
-                self._metrics.failover_full_sets.labels(family.value).set(len(names))
+                self._out.statuses[family].failover_full_sets = names
+                self._out.metrics.failover_full_sets.labels(family.value).set(len(names))
             case events.ConnectionsReset():
                 self.connections_reset(event)
 
     def checked(self, event: events.FailoverChecked) -> None:
         """Record whether the failover table could be written, and log it if it needed repair."""
         family = event.family.value
-        status = self._statuses[event.family]
+        status = self._out.statuses[event.family]
         status.failover_pending = False
         status.failover_limitation = event.limitation or ""
         status.failover_error = (event.error or "")[:MAX_ERROR_CHARS]
-        self._metrics.failover_available.labels(family).set(not event.error)
+        self._out.metrics.failover_available.labels(family).set(not event.error)
         if event.drift:
             text = "failover table was modified, restoring it"
-            self._record(log.warning, text, family=family, difference=event.drift)
+            self._out.record(log.warning, text, family=family, difference=event.drift)
 
     def nodes_probed(self, event: events.NodesProbed) -> None:
         """Report newly ejected and restored nodes, and update the node counts.
@@ -136,13 +118,13 @@ class FailoverReporter:
             unanswered_names=tuple(unanswered[:_MAX_NAMES]),
             unprotected=tuple(_group_by_problem(problems)),
         )
-        self._metrics.failover_nodes.labels("answering").set(self.other_nodes.answering)
-        self._metrics.failover_nodes.labels("ejected").set(len(ejected))
-        self._metrics.failover_nodes.labels("unanswered").set(len(unanswered) + len(problems))
+        self._out.metrics.failover_nodes.labels("answering").set(self.other_nodes.answering)
+        self._out.metrics.failover_nodes.labels("ejected").set(len(ejected))
+        self._out.metrics.failover_nodes.labels("unanswered").set(len(unanswered) + len(problems))
 
     def destinations_changed(self, event: events.DestinationsChanged) -> None:
         """Update the ejected endpoints in the status and metrics after a change to the rules."""
-        status = self._statuses[event.family]
+        status = self._out.statuses[event.family]
         changes = [c for c in event.changes if ejected_of(c.before) != ejected_of(c.after)]
         if not changes:
             return
@@ -152,11 +134,11 @@ class FailoverReporter:
             ejected[str(change.service)] = tuple(sorted(ejected_of(change.after)))
         status.ejected = {service: ips for service, ips in ejected.items() if ips}
         number = len({ip for ips in status.ejected.values() for ip in ips})
-        self._metrics.failover_ejected.labels(event.family.value).set(number)
+        self._out.metrics.failover_ejected.labels(event.family.value).set(number)
 
     def connections_reset(self, event: events.ConnectionsReset) -> None:
         """Count and log the TCP connections that the agent reset because their endpoint died."""
-        self._metrics.failover_resets.labels(event.family.value).inc(event.number)
+        self._out.metrics.failover_resets.labels(event.family.value).inc(event.number)
         self._log_rate_limited(
             log.warning,
             "reset connections to dead endpoint",
@@ -166,7 +148,7 @@ class FailoverReporter:
         )
 
     def _report_ejection(self, name: str, state: NodeState) -> None:
-        self._metrics.failover_ejections.inc()
+        self._out.metrics.failover_ejections.inc()
         if state is NodeState.SUSPENDED:
             reason = "the node is back after an outage, but none of its pods responds yet"
             self._log_rate_limited(log.warning, "node ejected", node=name, reason=reason)
@@ -174,7 +156,7 @@ class FailoverReporter:
         self._log_rate_limited(log.warning, "node ejected", node=name)
         if self._event_limit.take():
             note = f"Node {name} is unreachable from this node; new connections avoid its endpoints"
-            self._create_event(NodeEvent("NodeEjected", "Eject", note))
+            self._out.create_event(NodeEvent("NodeEjected", "Eject", note))
 
     def _log_rate_limited(self, write: Callable[..., None], event: str, **fields: object) -> None:
         """Log a line if the rate limit allows, noting how many were dropped just before it."""
@@ -184,7 +166,7 @@ class FailoverReporter:
         if self._suppressed:
             fields["suppressed_lines"] = self._suppressed
             self._suppressed = 0
-        self._record(write, event, **fields)
+        self._out.record(write, event, **fields)
 
 
 def _group_by_problem(problems: Mapping[str, AddressProblem]) -> Iterator[UnprotectedNodes]:

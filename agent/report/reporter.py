@@ -90,14 +90,7 @@ class Reporter:
         self._failures = FailureReporter(
             self.node, self.health, outputs, names_services=self.names_services
         )
-        self._failover = FailoverReporter(
-            self.failover,
-            self._statuses,
-            metrics=self.metrics,
-            record=self._journal.record,
-            create_event=self.create_event,
-            clock=self.health.monotonic,
-        )
+        self._failover = FailoverReporter(self.failover, outputs, self.health.monotonic)
 
         self.metrics.conditions.read_from(self._measure_conditions)
         self.metrics.service_failures.read_from(self._measure_failures)

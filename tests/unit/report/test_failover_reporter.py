@@ -6,6 +6,7 @@ The agent probes other nodes and *ejects* unreachable ones, treating their endpo
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 from agent.addresses import Family
 from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
@@ -14,6 +15,7 @@ from agent.proxy.sync.events import ConnectionsReset, FailoverChecked, NodesProb
 from agent.report.agent_status import FamilyStatus, OtherNodes
 from agent.report.failover_reporter import FailoverReporter
 from agent.report.metrics import Metrics
+from agent.report.outputs import Outputs
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore
 
@@ -30,14 +32,15 @@ class Harness:
         self.lines: list[dict[str, Any]] = []
         self.events: list[NodeEvent] = []
         self._metrics = Metrics([Family.V4])
-        self.reporter = FailoverReporter(
-            FailoverLevel.EJECT,
-            {Family.V4: self.status},
+        outputs = Outputs(
+            statuses={Family.V4: self.status},
+            conditions=Mock(),
             metrics=self._metrics,
             record=lambda _write, event, **fields: self.lines.append({"event": event, **fields}),
             create_event=self.events.append,
-            clock=self.clock,
+            service_events=Mock(),
         )
+        self.reporter = FailoverReporter(FailoverLevel.EJECT, outputs, self.clock)
 
     def metric(self, name: str, **labels: str) -> float | None:
         """Return the value of ``onenth_failover_<name>``, by default for the IPv4 series."""
