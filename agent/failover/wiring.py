@@ -168,8 +168,9 @@ class FailoverComponents:
                 self._wake()
 
         deciders = self._detector, *self._resetters.values()
-        self._report_errors(FailoverCondition.WORKER_FAILING, deciders)
-        self._report_errors(FailoverCondition.FAILURES_UNCOUNTED, self._failure_readers.values())
+        self._report(ConditionChecked(FailoverCondition.WORKER_FAILING, lasting_cases(deciders)))
+        readers = self._failure_readers.values()
+        self._report(ConditionChecked(FailoverCondition.FAILURES_UNCOUNTED, lasting_cases(readers)))
 
     def close(self) -> None:
         """Stop the threads, and delete the alternates, which would go stale. The rules stay."""
@@ -190,9 +191,6 @@ class FailoverComponents:
     def fast_open_connections(self, family: Family) -> Collection[SetKey]:
         """Return the TCP Fast Open connections whose SYN carried data and has had no reply yet."""
         return fast_open_connections(family)
-
-    def _report_errors(self, condition: FailoverCondition, workers: Iterable[Worker]) -> None:
-        self._report(ConditionChecked(condition, lasting_cases(workers)))
 
     def _update_workers(self, event: DestinationsChanged) -> None:
         """Tell the threads that probe nodes and reset connections about a sync."""

@@ -113,11 +113,9 @@ class ConnectionMeter:
 
         not_counted = self._count() if self._with_conntrack else "not requested"
         rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
-        return Reading(seconds, rows, not_counted, hidden, self._failing_services())
-
-    def _failing_services(self) -> tuple[FailingService, ...]:
         is_wanted = self._is_wanted or bool
-        return tuple(each for each in failing_services() if is_wanted(each.target))
+        failing = tuple(each for each in failing_services() if is_wanted(each.target))
+        return Reading(seconds, rows, not_counted, hidden, failing)
 
     def _update(self) -> tuple[float, int]:
         """Read the counters, and return a reading's ``seconds`` and ``hidden``."""
