@@ -126,7 +126,7 @@ class Trial:
         if isinstance(self.proxy, KubeProxy):
             return False
         (ipv6,) = (family for family in self._families() if family["family"] == "IPv6")
-        return ipv6["pending_seconds"] is not None
+        return ipv6["pendingSeconds"] is not None
 
     def resident_bytes(self) -> int:
         """Return the proxy's resident memory."""
