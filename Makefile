@@ -180,7 +180,7 @@ install-yaml: ## regenerate the plain manifests and the dashboard after changing
 	@$(BIN)/python hack/dashboard.py
 	@hack/install-yaml.sh
 
-pictures: ## regenerate the terminal screenshots, diagrams and benchmark chart in docs/pictures (needs root)
+pictures: ## regenerate the terminal screenshots, diagrams and failover chart in docs/pictures (needs root)
 	@hack/setup.sh test-all
 	@command -v dot >/dev/null || apt-get install --yes --no-install-recommends graphviz
 	@for source in docs/pictures/*.dot; do dot -Tsvg $$source -o $${source%.dot}.svg; done

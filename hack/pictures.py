@@ -1,9 +1,8 @@
 """Regenerate the pictures in docs/pictures. Run it as root, with ``make pictures``.
 
 Terminal screenshots and the status page are captured from real commands in network namespaces. The
-performance chart shows the latest ``make bench`` result in bench-results/. The failover chart and
-the results table in docs/performance.md come from docs/pictures/failover-results.json, which
-is a copy of the file that ``make failover-report`` writes.
+failover chart and the results table in docs/performance.md come from
+docs/pictures/failover-results.json, a copy of the file that ``make failover-report`` writes.
 """
 
 from __future__ import annotations
@@ -160,52 +159,6 @@ def _screenshot() -> bytes:
         return page.screenshot()
 
 
-def chart(result: dict[str, Any]) -> str:
-    """Return an SVG bar chart of a ``make bench`` result.
-
-    The chart shows the CPU time of the first sync, an endpoint change and a new connection.
-    """
-    figures = {figure["name"]: figure["details"] for figure in result["figures"]}
-    first = figures["first sync, nft, 2000 x 10, speedup vs. a single restore"]
-    flow = figures["flow to a non-Service IP, nft, 10000 vs. 10 Services, tree"]
-    endpoint = figures["one endpoint, nft, 5000 x 10, vs. bare restore, median"]
-    groups = (
-        ("First sync of 2,000 Services with 10 endpoints each (CPU seconds)", (
-            ("single transaction (like kube-proxy)", first["single"]),
-            ("onenth", first["agent"]),
-        )),
-        ("Updating one endpoint with 5,000 Services (CPU milliseconds)", (
-            ("iptables-restore alone", endpoint["bare"]["p50"]),
-            ("onenth", endpoint["agent"]["p50"]),
-        )),
-        ("New connection on a node with 10,000 Services (CPU microseconds)", (
-            ("linear rule list (like kube-proxy)", flow["flat"]),
-            ("onenth", flow["tree"]),
-            ("onenth, with 10 Services", flow["few"]),
-        )),
-    )  # fmt: skip
-    parts, y = [], 20
-    for title, bars in groups:
-        parts.append(f'<text x="10" y="{y}" {FONT} font-weight="bold">{title}</text>')
-        longest = max(value for _, value in bars)
-        for label, value in bars:
-            y += 24
-            width = 330 * value / longest
-            color = "#2f6fb7" if label.startswith("onenth") else "#b8bec6"
-            parts += [
-                f'<text x="280" y="{y}" {FONT} text-anchor="end">{label}</text>',
-                f'<rect x="290" y="{y - 13}" width="{width:.1f}" height="17" fill="{color}"/>',
-                f'<text x="{296 + width:.1f}" y="{y}" {FONT}>{value:.3g}</text>',
-            ]
-        y += 38
-    machine = result["machine"]
-    kernel = machine["kernel"].partition("-")[0]
-    about = f"{result['at'][:10]}: iptables-nft {machine['iptables']}, Linux {kernel}"
-    about += f", {machine['cores']} cores, load {machine['load']}"
-    parts.append(f'<text x="10" y="{y}" {FONT} fill="#666">{about}</text>')
-    return _svg(parts, 700, y + 15)
-
-
 def failover_chart(results: dict[str, Any]) -> str:
     """Return an SVG bar chart of the median percentage of failed requests with each proxy.
 
@@ -281,12 +234,6 @@ def main() -> int:
         (PICTURES / "statusz.png").write_bytes(status_page())
     else:
         sys.stderr.write(f"skipping statusz.png, which {programs.how_to_install('chromium')}\n")
-    results = [path for path in ROOT.glob("bench-results/*.json") if "quick" not in path.name]
-    if results:
-        result = json.loads(max(results).read_text("utf-8"))
-        (PICTURES / "performance.svg").write_text(chart(result), "utf-8")
-    else:
-        sys.stderr.write("skipping performance.svg: no benchmark results; run `make bench` first\n")
     return 0
 
 
