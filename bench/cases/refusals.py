@@ -47,7 +47,7 @@ def measure(_scale: Scale) -> Iterator[Figure]:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         yield from _all_refuse(cluster)
         yield from _one_refuses(cluster)
-        yield _sticky(cluster, "session affinity", sessionAffinity="ClientIP")
+        yield _sticky(cluster, "affinity at full", sessionAffinity="ClientIP", failover="full")
         yield _sticky(cluster, "source-hash", algorithm="source-hash")
         yield _low_traffic(cluster)
 

@@ -109,20 +109,22 @@ class Controller:
 
         The paused sync has already compiled its rules, so the events only affect its successor.
         """
-        if self.clock() < self._turn_ends_at:
+        paused, paused_at = self._turn, self.clock()
+        # Until a repair ends, Services may be down, which is worse than a late change.
+        if paused is None or paused_at < self._turn_ends_at or paused.scheduler.is_repair_pending:
             return
         # The other sync can't pause in turn. A full one may be just as long, so it has to wait.
-        others = [
-            other
-            for other in self.families
-            if other is not self._turn and not other.syncer.needs_full
-        ]
+        others = [one for one in self.families if one is not paused and not one.syncer.needs_full]
+        if not others:
+            return
+
         self._turn_ends_at = math.inf
-        for event in queued if others else ():
+        for event in queued:
             self.handle(event)
         for other in others:
-            other.step_briefly()
-        self._turn_ends_at = self.clock() + _TURN_SECONDS
+            other.sync_if_due()
+        # However long the pauses are, they take at most half of the time.
+        self._turn_ends_at = self.clock() + max(self.clock() - paused_at, _TURN_SECONDS)
 
     # Events ------------------------------------------------------------------------------
 
@@ -266,13 +268,9 @@ class Controller:
 
         Called at shutdown: the rules outlive the agent, and nothing else would end the ejection.
         """
-        changed = self.store.eject(NO_EJECTION)
+        self.store.eject(NO_EJECTION)
         for family in self.families:
-            # Sync if the kernel's rules may still omit ejected endpoints. Either the last completed
-            # sync left them out (``has_ejected``), or they were ejected later (``changed``) and an
-            # interrupted sync may have removed them.
-            has_ejected = any(destination.ejected for destination in family.destinations)
-            if family.name in changed or has_ejected:
+            if family.may_omit_ejected:
                 family.sync()
 
     # The node ----------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.errors import KernelError, LeftoverError
-from agent.proxy.state.destinations import Destinations
+from agent.proxy.state.destinations import Destinations, ejected_of
 from agent.proxy.state.health_check_ports import HealthCheckPortState
 from agent.proxy.sync import events
 from agent.proxy.sync.takeover import ConflictDetector
@@ -69,6 +69,7 @@ class FamilyLoop:
         self._poll_at = 0.0
         self._audit: Iterator[None] | None = None  # the remaining slices of the running audit
         self._has_failed_audit = False
+        self._has_begun_ejecting = False
         self._abandoned: events.AbandonedAddresses | None = None
         self._commits_seen: int | None = None
 
@@ -76,6 +77,11 @@ class FamilyLoop:
     def can_check(self) -> bool:
         """Whether looking for drift is useful, which it isn't before a repair or a full sync."""
         return not self.syncer.needs_full and not self.scheduler.is_repair_pending
+
+    @property
+    def may_omit_ejected(self) -> bool:
+        """Whether the last successful sync, or an attempt since, left out ejected endpoints."""
+        return self._has_begun_ejecting or bool(ejected_of(self.destinations))
 
     def next_due_at(self) -> float:
         """Return the monotonic time at which ``step`` has more to do than a poll."""
@@ -96,11 +102,10 @@ class FamilyLoop:
         turn_ends_at = self.clock() + _AUDIT_TURN_SECONDS
         while self.can_check and self._audit and self.clock() < turn_ends_at:
             next(self._audit, None)
-        if self.scheduler.sync_at() <= self.clock():
-            self.sync()
+        self.sync_if_due()
 
-    def step_briefly(self) -> None:
-        """Run a partial sync if one is due, and nothing else, as another family is waiting."""
+    def sync_if_due(self) -> None:
+        """Run a sync if one is due, and nothing else."""
         if self.scheduler.sync_at() <= self.clock():
             self.sync()
 
@@ -134,6 +139,7 @@ class FamilyLoop:
 
         # The store can change while a long sync pauses, so first note what this one covers.
         pending = self.destinations.pending(self.store, self.syncer.node)
+        self._has_begun_ejecting |= any(ejected_of(change.after) for change in pending.changes)
         trigger_count = len(self.triggers)
         records = self.store.snapshot(self.generation).records
         self._health_ports.update(records, self.destinations.quarantined)
@@ -197,6 +203,7 @@ class FamilyLoop:
         is_restored |= not self.destinations.quarantined <= quarantined
         changes = self.destinations.apply(pending)
         self.destinations.quarantined = quarantined
+        self._has_begun_ejecting = False
         self.report(
             events.DestinationsChanged(
                 self.name, self.destinations, changes, is_restored, abandoned=abandoned

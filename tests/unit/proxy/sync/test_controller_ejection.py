@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import pytest
 
+from agent.daemon.shutdown import StoppedError
 from agent.proxy.state.ejection import Ejection
 from agent.proxy.sync.events import NodesProbed
 from tests.support import decoded
 from tests.support.destinations import A, B, C
-from tests.support.fakes.controller_harness import V6, ControllerHarness
+from tests.support.fakes.controller_harness import V4, V6, ControllerHarness
 
 
 def ejecting(*ips: str) -> NodesProbed:
@@ -55,13 +56,23 @@ def test_restore_ejected_writes_only_families_with_ejections(harness: Controller
     assert harness.restores(V6) == restores
 
 
-def test_restore_ejected_undoes_an_interrupted_sync() -> None:
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_restore_ejected_undoes_an_interrupted_sync(has_ended) -> None:
+    """The ejection can end while the sync pauses, and then only the rules still have it."""
+
+    def interrupt(_table) -> None:
+        if has_ended:
+            controller.handle(ejecting())
+        raise StoppedError
+
     harness = ControllerHarness()
     harness.list_all(decoded.service(), decoded.endpoint_slice(A, B))
     controller = harness.controller
     controller.handle(ejecting(A))
-    # Write the rules but skip the controller's bookkeeping, as if shutdown interrupted the sync.
-    controller.families[0].syncer.sync(controller.store)
+    harness.kernels[V4].on_commit = interrupt
+    with pytest.raises(StoppedError):
+        controller.step()
+    harness.kernels[V4].on_commit = lambda _table: None
     assert A not in harness.nat()
     controller.restore_ejected()
     assert A in harness.nat()

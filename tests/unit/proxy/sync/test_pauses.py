@@ -80,6 +80,39 @@ def test_a_full_sync_waits_for_the_long_one(harness) -> None:
     assert harness.notes.families(events.Synced) == [V6]
 
 
+def test_a_repair_does_not_pause(harness) -> None:
+    harness.kernels[V6].flush("nat")
+    harness.kernels[V6].flush("filter")
+    harness.queued.append(upsert(decoded.endpoint_slice("10.1.0.2")))
+    harness.controller.step()
+
+    assert harness.notes.families(events.Synced) == [V6]
+
+
+def test_a_long_pause_is_followed_by_a_turn_of_the_same_length(harness) -> None:
+    def take_long(_table) -> None:
+        harness.now += 20
+        harness.queued.append(upsert(decoded.endpoint_slice(f"10.1.1.{int(harness.now) % 250}")))
+
+    harness.kernels[V4].on_commit = take_long
+    harness.families[V6].syncer.distrust_rules()
+    harness.kernels[V6].unreadable = {("nat", "KUBE-SERVICES")}
+    harness.sync_ipv6(upsert(decoded.endpoint_slice("10.1.0.2")))
+
+    assert harness.events("synced")[0]["transactions"] > 2
+    assert harness.notes.families(events.Synced) == [V4, V6]
+
+
+def test_a_quarantine_writes_none_of_the_changes_from_the_pause(harness) -> None:
+    """The rejected Service grows so much that all rules are about to lose their comments."""
+    harness.kernels[V6].refuse("fd00:96::9")
+    ips = [f"fd00:2::{number}" for number in range(1, 1001)]
+    harness.sync_ipv6(upsert(slice6(B6)), upsert(slice6(*ips, service="rejected")))
+
+    assert decoded.key("rejected") in harness.families[V6].syncer.quarantine.entries
+    assert A6 in harness.nat(V6)
+
+
 def test_a_change_in_the_paused_family_stays_pending(harness) -> None:
     harness.sync_ipv6(upsert(slice6(B6)))
 
