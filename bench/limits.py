@@ -45,8 +45,9 @@ FIRST_SYNC_OVER_BARE_QUICK = 1.4
 #: One first sync of 10,000 Services, relative to ten of 1,000. This catches quadratic costs.
 FIRST_SYNC_GROWTH = 1.5
 #: The sync after a restart on nft, relative to a first sync. It only has to read the rules, and an
-#: upgrade restarts every node's agent.
+#: upgrade restarts every node's agent. With few Services, writing is as cheap as reading.
 RESTART_OVER_FIRST = 1.0
+RESTART_OVER_FIRST_QUICK = 1.2
 #: The container's peak memory after a restart on legacy, relative to its peak in the first sync. A
 #: memory limit that lets the agent start must also let it restart.
 LEGACY_RESTART_MEMORY = 1.0

@@ -57,7 +57,8 @@ def _legacy(scale: Scale) -> Figure:
 def _restart(scale: Scale) -> Figure:
     first, again = zip(*[_two_syncs(scale) for _ in range(scale.runs)], strict=True)
     name = f"restart, nft, {scale.services} x {scale.endpoints}, vs. first sync"
-    return _ratio(name, again, first, limits.RESTART_OVER_FIRST)
+    limit = limits.RESTART_OVER_FIRST_QUICK if scale.quick else limits.RESTART_OVER_FIRST
+    return _ratio(name, again, first, limit)
 
 
 def _ratio(
