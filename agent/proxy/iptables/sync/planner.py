@@ -9,7 +9,9 @@ Packets can see a table between any two steps, so the order never exposes a half
 3. Each dispatch chain is written after the chains that it jumps to. A branch has all the rules for
    its prefix, so an updated branch works even while its parent is still outdated.
 4. Missing jumps from built-in chains are inserted once their targets exist.
-5. Unused chains are deleted last, when none of our rules jumps to them anymore.
+5. Unused chains are deleted last, when none of our rules jumps to them anymore. If another
+   program's rule does, a partial sync fails. The full sync that follows only empties that chain,
+   and its deletion is retried with backoff.
 """
 
 from __future__ import annotations
