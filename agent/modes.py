@@ -1,6 +1,9 @@
 """Look up proxy modes by name, so that the rest of the agent needn't import a specific one.
 
 ``agent.nftables`` is only imported to run that mode, or if the node has one of its tables.
+
+A new mode also needs its defaults in ``agent.proxy.config.settings``: see ``MODE_ALGORITHMS`` and
+``node_settings``.
 """
 
 from __future__ import annotations

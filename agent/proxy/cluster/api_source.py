@@ -18,7 +18,8 @@ and eventually converges with the server. "Version" below means ``resourceVersio
 - The version check misses a restore if new writes have already made the server's version catch up.
   To cover that case, every lost connection also leads to a relist. After a long outage, we relist
   at once. After a short one, we resume the watch and relist at a random time minutes later, so that
-  the nodes don't all relist together when a load balancer resets their connections.
+  the nodes don't all relist together when a load balancer resets their connections. A restore
+  still goes unnoticed if a proxy hides the outage, so that no watch ends abnormally.
 - An overloaded server may reject lists and still admit watches. As long as we have a version to
   watch from, a throttled version check or relist is put off until the next watch has ended.
 

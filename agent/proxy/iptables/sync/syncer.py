@@ -199,6 +199,8 @@ class IptablesSyncer(FamilySyncer):
 
         # nat comes first, so that a Service's REJECT rule stays until its DNAT rules are in place.
         # But if filter has lost its jumps, it rejects nothing, and mustn't wait for a long write.
+        # A load balancer IP with source ranges then drops even allowed clients, until the nat
+        # table or a previous proxy translates it.
         is_filter_bypassed = any(jump.table == "filter" for jump in jumps)
         tables = ("filter", "nat") if is_filter_bypassed else ("nat", "filter")
         for table in (*tables, "mangle"):
