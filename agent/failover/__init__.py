@@ -12,6 +12,10 @@ docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge
   out. Below ``full``, neither loses its connections.
 - If a server stops reading and then dies, a Linux client has no data in flight. Like an idle
   client, it is only reset at ``full``.
+- A paused server's kernel can complete a handshake with a SYN cookie, and then ignore the client's
+  data. Such a connection counts as stalled, so it can be reset although the server is alive.
+- At ``full``, a client with session affinity can move twice during a rollout: when its pod refuses
+  a connection, and again when Kubernetes removes that pod.
 - Several brief outages count as one if the endpoint sends nothing in between.
 - New UDP flows avoid a dead node, but not a stopped pod. Below ``full``, a UDP client other than
   DNS that reuses its source port follows the old conntrack entry to the dead node until that entry

@@ -1,5 +1,7 @@
 """The state machine that decides when to eject another node and when to restore it.
 
+Each agent decides by itself, so two agents can disagree about a node.
+
 An unresponsive pod doesn't justify an ejection, since the cause could be a NetworkPolicy or the
 workload. It only makes its node a *suspect*, which triggers probes of the node itself. Each probe
 result, together with whether the node's pods have replied to clients, yields an ``_Event`` that

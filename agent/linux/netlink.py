@@ -3,6 +3,7 @@
 The kernel only generates more of a dump as it is read, so a dump can be streamed without holding it
 in memory. Messages are returned as raw bytes, and the caller decodes only the attributes it needs.
 That is about ten times faster than pyroute2 or more. Use pyroute2 wherever speed doesn't matter.
+Callers encode their own messages, so each kind needs a test against a real kernel.
 
 Requests go to the network namespace of the thread that opened the socket. The wire format is
 defined in netlink(7) and ``linux/netlink.h``.

@@ -71,7 +71,8 @@ monitoring:
   # below (docs/monitor.md).
   enabled: false
   # Labels for the PodMonitor and the PrometheusRule. By default, kube-prometheus-stack only selects
-  # objects whose "release" label matches the stack's own release name.
+  # objects whose "release" label matches the stack's own release name. With the Operator alone,
+  # match your Prometheus's podMonitorSelector and ruleSelector.
   labels: {}
   # Namespace for the PodMonitor, PrometheusRule and dashboard. Defaults to the agents' namespace.
   namespace: ""

@@ -2,6 +2,7 @@
 
 Objects and nodes are read at different times, and pods come and go, so a change in between can look
 like a failure. After any failure, we therefore pause and look again, and report what recurs.
+If a rollout replaces every pod in the meantime, the report may name only the symptom.
 """
 
 from __future__ import annotations

@@ -63,6 +63,9 @@ passed because it got another endpoint. So is a repeated failure that proves not
 - No rule stopped the probe, and it was for a health check port or a server on the internet, or
   Cilium or Open vSwitch may have hidden the cause.
 
+A UDP cell can also be unknown by chance: if a busy far end starts listening too late, or if the
+probe reuses the source port of a recent flow, and follows its conntrack entry to another endpoint.
+
 What is reported
 ----------------
 

@@ -14,7 +14,8 @@ eleventh. Adding or removing an endpoint barely moves the thresholds, so most cl
 endpoint.
 
 All nodes must make the same choice, even during a rolling upgrade, so never change how the order
-and the seeds are computed.
+and the seeds are computed. Nodes still disagree if they have different endpoints, as with a Local
+traffic policy or topology hints, or while some of them run in iptables mode.
 """
 
 from __future__ import annotations
