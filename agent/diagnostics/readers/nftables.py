@@ -346,13 +346,14 @@ class NftablesReader:
         ]
 
     def _print_chains(self, family: Family, names: Sequence[str]) -> dict[str, list[str]]:
-        """Format the chains that exist. nft lists them all sooner than it lists two of them."""
-        listed: Mapping[str, Sequence[str]] = {}
-        if len(names) == 1:
-            with contextlib.suppress(ReadError):  # a sync may have deleted it
-                listed = self._list_chains(family, chain=names[0], terse=True).chains
-        if names and not listed:
-            listed = self._list_chains(family, terse=True).chains
+        """Format the chains that exist."""
+        listed: dict[str, Sequence[str]] = {}
+        if _is_cheaper_one_by_one(family, len(names)):
+            for name in names:
+                with contextlib.suppress(ReadError):  # a sync may have deleted it
+                    listed |= self._list_chains(family, chain=name, terse=True).chains
+        if len(listed) < len(names):
+            listed |= self._list_chains(family, terse=True).chains
         return {name: _block(f"chain {name}", listed[name]) for name in names if name in listed}
 
     def counters(
@@ -363,6 +364,14 @@ class NftablesReader:
             return read_counters(self._list(family))
         self._excerpts.pop(family, None)
         return self._from_excerpt(family, lambda table: read_counters(table, is_wanted))
+
+
+def _is_cheaper_one_by_one(family: Family, count: int) -> bool:
+    """Return whether to list ``count`` chains singly, although each run of nft loads every set."""
+    if count <= 1:
+        return True
+    sets = nftables_netlink.set_names(family, chains.TABLE)
+    return count * len(sets) < len(nftables_netlink.chain_names(family, chains.TABLE))
 
 
 def _is_active(family: Family) -> bool:

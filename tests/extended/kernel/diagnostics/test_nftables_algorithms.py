@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.readers.nftables import Table, read_counters
+from agent.addresses import Family
+from agent.diagnostics.readers.nftables import NftablesReader, Table, read_counters
+from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.proxy.state.model import Algorithm
 from tests.support.netns.first_packets import Packet, Router
@@ -77,3 +79,24 @@ def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
     namespace.run(["nft", "-f", "-"], stdin="\n".join(updates.put(*web_objects(Algorithm.RANDOM))))
 
     assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout
+
+
+def test_a_service_among_many_is_listed_without_the_whole_table(namespace: Namespace) -> None:
+    others = []
+    for number in range(200):
+        other = service(f"s{number}", f"10.96.1.{number + 1}")
+        other["metadata"]["annotations"] = {"onenth.dev/algorithm": "source-hash"}
+        others += [other, endpoint_slice(f"s{number}", "10.64.2.1", "10.64.2.2")]
+    updates = build_table(*web_objects(Algorithm.SOURCE_HASH), *others)
+    replace_ruleset(namespace, updates.rules.full_sync_commands())
+    commands = []
+
+    class Recording(SubprocessRunner):
+        def run(self, argv, **options):
+            commands.append(" ".join(argv))
+            return super().run(argv, **options)
+
+    lines = namespace.call(NftablesReader(Recording()).listing, Family.V4, "default/web")
+
+    assert sum("dnat to 10.64.1." in line for line in lines) == 3
+    assert not any("list table" in command for command in commands)
