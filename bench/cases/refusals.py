@@ -40,16 +40,17 @@ class _ConnectResult(NamedTuple):
 
 
 def measure(_scale: Scale) -> Iterator[Figure]:
-    """Run every scenario with ``--failover retry``.
+    """Run each scenario at the lowest failover level that retries its connections.
 
     One proxy mode is enough, because both modes use the same nftables rules for retries.
     """
     with FailoverCluster(NFTABLES, "retry") as cluster:
         yield from _all_refuse(cluster)
         yield from _one_refuses(cluster)
-        yield _sticky(cluster, "affinity at full", sessionAffinity="ClientIP", failover="full")
         yield _sticky(cluster, "source-hash", algorithm="source-hash")
         yield _low_traffic(cluster)
+    with FailoverCluster(NFTABLES, "full") as cluster:
+        yield _sticky(cluster, "affinity at full", sessionAffinity="ClientIP")
 
 
 def _connect(
