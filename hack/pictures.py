@@ -74,7 +74,7 @@ FAILOVER_HEADINGS = {
 }
 FAILOVER_FOOTNOTES = (
     "* At the opt-in level full. By default, these gain nothing.",
-    "Medians of three runs on kind. A node is dead for two minutes.",
+    "Measured on kind. A node is dead for two minutes.",
 )
 #: Each bar's label and color, keyed by proxy name in failover-results.json.
 FAILOVER_BARS = {

@@ -1,6 +1,6 @@
 """``make failover-report``: compare kube-proxy and onenth during rollouts, crashes and outages.
 
-Published results come from three full runs on an idle machine, collected with ``--append``.
+Other load makes requests slow. ``--append`` collects several runs, to get medians and ranges.
 """
 
 from __future__ import annotations

@@ -158,9 +158,11 @@ def markdown(results: Mapping[str, Any]) -> str:
     """Format the contents of failover-results.json as Markdown tables."""
     scenarios = results["scenarios"]
     legend = (
-        "Each cell shows the median number of failed requests and their range, followed by the"
-        f" median number that succeeded but took more than {SLOW_SECONDS * 1000:.0f} ms."
+        "Each cell shows the number of failed requests, followed by the number that succeeded but"
+        f" took more than {SLOW_SECONDS * 1000:.0f} ms."
     )
+    if any(len(runs) > 1 for runs in scenarios.values()):
+        legend += " Of several runs, it shows the median and the range."
     blocks = [legend, _requests_table(scenarios.values())]
     if runs := scenarios.get("power-failure"):
         removal = median_and_range([run["seconds"]["endpoint removal"] for run in runs], ".1f")
