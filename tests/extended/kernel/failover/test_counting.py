@@ -80,12 +80,18 @@ class CountingCluster(FailoverCluster):
     def reported(self, service: Service) -> dict[str, float]:
         """Like ``counts``, but first wait for two readings, which any failure needs at most.
 
-        That is how long a connection to another, silent Service takes to be reported.
+        That is how long a connection to another, silent Service takes to be reported. A reading
+        can miss an element while other scenarios change the set, so an empty result is read again.
         """
-        sentinel = self.service(self._silent[service.family])
+        self._wait_for_silence(service.family)
+        if not self.counts(service):
+            self._wait_for_silence(service.family)
+        return self.counts(service)
+
+    def _wait_for_silence(self, family: int) -> None:
+        sentinel = self.service(self._silent[family])
         with self.connect(sentinel, 1):
             until(lambda: self.counts(sentinel), what=self.agent.recent_log, min_pause=1)
-        return self.counts(service)
 
     def call(self, service: Service, seconds: float, timeout: float = 0.3) -> Counter[str]:
         """Make one connection after another for a while, and count their outcomes."""

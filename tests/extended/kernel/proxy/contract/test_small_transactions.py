@@ -90,9 +90,13 @@ class SmallBufferNode:
         for number in range(1, SERVICES + 1):
             self.put(number, range(3))
         self.ruleset = RulesetPoller()
+        self.syncer = None
         self.syncer = self.new_syncer()
 
     def new_syncer(self) -> FamilySyncer:
+        """Stop the current syncer's thread, as a restart does, and return its successor."""
+        if self.syncer:
+            self.syncer.close()
         return self.mode.syncer(self.settings, self.runner, contextlib.nullcontext, self.ruleset)
 
     def put(
@@ -136,6 +140,7 @@ def node(request: pytest.FixtureRequest, namespace: Namespace) -> Iterator[Small
     with Router(namespace) as router:
         created = namespace.call(SmallBufferNode, request.param, router)
         yield created
+        created.syncer.close()
         created.ruleset.close()
 
 
