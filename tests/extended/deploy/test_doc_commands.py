@@ -25,7 +25,7 @@ from tests.support.deploy.guides import Section
 from tests.support.paths import ROOT
 
 #: These are test runs in their own right, and take too long to repeat.
-LONG_RUNS = ("make bench", "make conformance")
+LONG_RUNS = ("make bench", "make conformance", "make fuzz SEED=170 BACKEND=nft")
 
 
 def test_each_documented_command_is_run_by_a_test() -> None:
