@@ -176,6 +176,8 @@ class ConflictDetector:
         self._has_drift = False
         before = self.ongoing
         is_new_proxy = returned and not self._has_returned
+        if self._has_returned and not returned:
+            self._audits.clear()  # the drift so far may all be from the proxy that is now gone
         self._has_returned = returned
 
         # Once started, a conflict lasts until none of the recent audits has found drift.

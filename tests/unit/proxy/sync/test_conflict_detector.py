@@ -76,3 +76,14 @@ def test_a_proxy_that_appears_during_a_conflict_is_reported_once() -> None:
         conflict.update(returned=False)
 
     assert [conflict.update(returned=True) for _ in range(2)] == [True, False]
+
+
+def test_drift_that_outlasts_another_proxy_is_a_new_conflict() -> None:
+    conflict = ConflictDetector()
+    states = []
+    for returned in (True, True, True, False, False, False, False):
+        conflict.record_drift()
+        conflict.update(returned=returned)
+        states.append(conflict.ongoing)
+
+    assert states == [True, True, True, False, False, False, True]
