@@ -47,17 +47,15 @@ class ProtectedPorts:
 
     def __init__(self, policy: AddressPolicy) -> None:
         self.host_ips = frozenset[str]()
+        self._policy = policy
         self._host_ports = policy.host_ports
-        self._api_server = policy.api_server
-        self._numbers = policy.host_ports | {port for _, port in policy.api_server}
+        self._api_ports = {port for _, port in policy.api_server}
         self._api_endpoints: set[tuple[str, int]] = set()
 
-    def add_host_port(self, number: int) -> bool:
-        """Protect one more TCP port on this node's IPs, and return whether it is new."""
-        is_new = number not in self._host_ports
-        self._host_ports |= {number}
-        self._numbers |= {number}
-        return is_new
+    def set_kubelet_port(self, number: int) -> bool:
+        """Protect the port that the Node object names, and return whether that changes anything."""
+        before, self._host_ports = self._host_ports, self._policy.host_ports | {number}
+        return self._host_ports != before
 
     def add_api_endpoints(self, state: SliceState) -> None:
         """Learn the API servers' own addresses from a slice of ``KUBERNETES_SERVICE``.
@@ -71,7 +69,7 @@ class ProtectedPorts:
     def may_affect(self, ports: Iterable[ServicePort]) -> bool:
         """Return whether ``apply`` could ever adjust or report these ports."""
         return any(
-            port.port in self._numbers or port.source_ranges
+            self._is_needed(port.port) or port.source_ranges
             for port in ports
             if port.external_ips or port.load_balancer_ips
         )
@@ -87,7 +85,7 @@ class ProtectedPorts:
         at_host: list[Message] = []
 
         def adjust(port: ServicePort) -> ServicePort:
-            if port.protocol == "tcp" and port.port in self._numbers:
+            if port.protocol == "tcp" and self._is_needed(port.port):
                 api_ips = self._intercepted_api_ips(port, slices)
                 reason = "it would intercept connections to the API server"
                 port = _without_ips(port, api_ips, reason, at_api_server)
@@ -104,6 +102,9 @@ class ProtectedPorts:
             *make_problems(key, at_api_server),
             *make_problems(key, at_host, HOST_PORT_COVERED),
         )
+
+    def _is_needed(self, number: int) -> bool:
+        return number in self._host_ports or number in self._api_ports
 
     def _spare_node(self, port: ServicePort, messages: list[Message]) -> ServicePort:
         """Take this node's IPs from a port, including any that it may get before we notice.
@@ -130,7 +131,7 @@ class ProtectedPorts:
 
         The agent would be cut off, and wouldn't even see the Service being deleted.
         """
-        ips = {ip for ip, number in self._api_server if number == port.port}
+        ips = {ip for ip, number in self._policy.api_server if number == port.port}
         listed = ips.intersection((*port.external_ips, *port.load_balancer_ips))
         return {ip for ip in listed if not self._fronts_api_server(port, ip, slices)}
 

@@ -313,9 +313,9 @@ class Store:
             changes.append(self._guard_again(self._guarded))
         return join(changes)
 
-    def protect_host_port(self, number: int) -> StoreChange:
-        """Protect a TCP port on this node's IPs from here on, like those in the policy."""
-        if not self._protected.add_host_port(number):
+    def set_kubelet_port(self, number: int) -> StoreChange:
+        """Protect the kubelet's current port on this node's IPs, like those in the policy."""
+        if not self._protected.set_kubelet_port(number):
             return StoreChange()
         for key, parsed in self._parsed.items():
             if self._protected.may_affect(itertools.chain(*parsed.ports.values())):

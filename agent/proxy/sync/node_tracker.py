@@ -77,7 +77,7 @@ class NodeTracker:
         host_ips = [ip for ips in self._interface_ips.values() for ip in ips]
         host_ips += self._info.ips if self._info else ()
         if self._info and self._info.kubelet_port:
-            changes.append(self.store.protect_host_port(self._info.kubelet_port))
+            changes.append(self.store.set_kubelet_port(self._info.kubelet_port))
         return join([*changes, self.store.set_host_ips(host_ips)])
 
     def _refresh(self, family: FamilyLoop) -> StoreChange:

@@ -216,8 +216,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         "status.addresses[].address": Cases(
             "invalid address", (*BLANK, *NO_ADDRESS), ("0.0.0.0", "::1", "010.0.0.1")
         ),
-        # An agent protects each such port for good, so avoid those that a Service gets above.
-        "status.daemonEndpoints.kubeletEndpoint.Port": Cases(QUIET, (), (0, 2, 65534, *NO_PORT)),
+        "status.daemonEndpoints.kubeletEndpoint.Port": Cases(QUIET, (), (0, 1, 65535, *NO_PORT)),
     },
 }  # fmt: skip
 #: Overrides the expected report for individual values, keyed by (kind, path, value). For example,

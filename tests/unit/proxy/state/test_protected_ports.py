@@ -59,12 +59,25 @@ def test_a_port_that_is_learned_later_is_left_alone_too(
     store = new_store()
     store.set_host_ips([NODE_IP])
     web = service(ports=[{"port": 10260}], **listing(field, NODE_IP, VIP))
-    steps = [lambda: store.protect_host_port(10260), lambda: store.put_service(web)]
+    steps = [lambda: store.set_kubelet_port(10260), lambda: store.put_service(web)]
 
     _, change = (step() for step in (steps[::-1] if is_service_first else steps))
 
     assert served(store) == {(VIP, 10260)}
     assert {problem.event for problem in change.all_problems()} == {HOST_PORT_COVERED}
+
+
+@FIELDS
+def test_a_service_gets_back_the_port_that_the_kubelet_has_left(field: str) -> None:
+    store = new_store()
+    store.set_host_ips([NODE_IP])
+    store.set_kubelet_port(10260)
+    store.put_service(service(ports=[{"port": 10260}], **listing(field, NODE_IP)))
+
+    change = store.set_kubelet_port(10250)
+
+    assert served(store) == {(NODE_IP, 10260)}
+    assert change.problems == {Key("shop", "web"): ()}
 
 
 @FIELDS
