@@ -88,6 +88,7 @@ class NodeReporter:
             case = {"found": found, "remedy": remedy}
             conditions.set(ProxyCondition.KUBE_PROXY_RUNNING, {found: case}, family)
         else:
+            conditions.set(ProxyCondition.KUBE_PROXY_RUNNING, {}, family)
             remedy = "stop kube-proxy, a second agent, or whatever keeps reloading the firewall"
             conditions.set(ProxyCondition.RULES_CONTESTED, {"": {"remedy": remedy}}, family)
 

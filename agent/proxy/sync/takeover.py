@@ -158,7 +158,9 @@ class ConflictDetector:
         self.ongoing = False  # another program keeps changing the rules
         self._audits: deque[bool] = deque(maxlen=_AUDIT_WINDOW)
         self._has_drift = False
-        self._has_returned = False
+        #: Whether each audit of this conflict saw another proxy, which also explains the drift of
+        #: the period in which it left.
+        self._sightings: deque[bool] = deque(maxlen=_AUDIT_WINDOW + 1)
 
     def record_drift(self) -> None:
         """Record drift, to be counted by the next ``update``."""
@@ -167,20 +169,20 @@ class ConflictDetector:
     def update(self, *, returned: bool) -> bool:
         """End an audit period, and return whether to report its result.
 
-        It should be reported if ``ongoing`` changed, or if another proxy has just been identified.
+        It should be reported if ``ongoing`` changed, if another proxy has just been identified, or
+        if that proxy has been gone for too long to explain the recent drift.
 
         Args:
             returned: Whether another proxy's leftovers have reappeared, which proves a conflict.
         """
         self._audits.append(self._has_drift)
         self._has_drift = False
-        before = self.ongoing
-        is_new_proxy = returned and not self._has_returned
-        if self._has_returned and not returned:
-            self._audits.clear()  # the drift so far may all be from the proxy that is now gone
-        self._has_returned = returned
+        before = self.ongoing, any(self._sightings)
+        self._sightings.append(returned)
 
         # Once started, a conflict lasts until none of the recent audits has found drift.
-        threshold = 1 if before else _CONFLICT_THRESHOLD
+        threshold = 1 if self.ongoing else _CONFLICT_THRESHOLD
         self.ongoing = returned or sum(self._audits) >= threshold
-        return self.ongoing is not before or is_new_proxy
+        if not self.ongoing:
+            self._sightings.clear()
+        return (self.ongoing, any(self._sightings)) != before

@@ -78,12 +78,28 @@ def test_a_proxy_that_appears_during_a_conflict_is_reported_once() -> None:
     assert [conflict.update(returned=True) for _ in range(2)] == [True, False]
 
 
-def test_drift_that_outlasts_another_proxy_is_a_new_conflict() -> None:
-    conflict = ConflictDetector()
-    states = []
-    for returned in (True, True, True, False, False, False, False):
-        conflict.record_drift()
-        conflict.update(returned=returned)
-        states.append(conflict.ongoing)
+def reports(proxy: str, drift: str) -> list[tuple[int, bool]]:
+    """Return the index of each audit that is reported, and whether a conflict is then ongoing.
 
-    assert states == [True, True, True, False, False, False, True]
+    The arguments have ``!`` for each audit that finds another proxy's leftovers, or drift.
+    """
+    detector = ConflictDetector()
+    reported = []
+    for index, (returned, drifted) in enumerate(zip(proxy, drift, strict=True)):
+        if drifted == "!":
+            detector.record_drift()
+        if detector.update(returned=returned == "!"):
+            reported.append((index, detector.ongoing))
+    return reported
+
+
+def test_drift_that_outlasts_another_proxy_is_reported_without_it() -> None:
+    assert reports("!" + 20 * ".", 21 * "!") == [(0, True), (11, True)]
+
+
+def test_the_last_drift_of_another_proxy_is_no_conflict_of_its_own() -> None:
+    assert reports("!" + 20 * ".", "!!" + 19 * ".") == [(0, True), (11, False)]
+
+
+def test_a_proxy_whose_rules_a_firewall_keeps_flushing_is_reported_once() -> None:
+    assert reports(8 * "!!!!.", 8 * "....!") == [(0, True)]
