@@ -103,7 +103,9 @@ def tcp_timeouts() -> dict[str, int]:
     """
     prefix = "nf_conntrack_tcp_timeout_"
     with as_kernel_error("reading the conntrack timeouts"):
-        paths = sorted(ROOT.glob(f"net/netfilter/{prefix}*"))
+        # On Python 3.13, ``glob`` would take a directory that it can't open for an empty one.
+        settings = (ROOT / "net/netfilter").iterdir()
+        paths = sorted(path for path in settings if path.name.startswith(prefix))
         return {path.name.removeprefix(prefix): int(path.read_text("ascii")) for path in paths}
 
 
