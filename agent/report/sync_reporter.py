@@ -95,6 +95,8 @@ class SyncReporter:
                 self._families[view.family].reasons["node settings changed"] += 1
             case events.EjectionChanged(family):
                 self._families[family].reasons["ejected nodes changed"] += 1
+            case events.ConflictChanged(family, ongoing=False):
+                self._families[family].reasons["conflict ended"] += 1
             case events.DestinationsChanging(family):  # a sync begins
                 self._families[family].covered = self._families[family].reasons.copy()
 

@@ -287,6 +287,10 @@ class FamilyLoop:
         returned = self.takeover.returned
         if self._conflict.update(returned=bool(returned)):
             self.report(events.ConflictChanged(self.name, self._conflict.ongoing, returned))
+            if not self._conflict.ongoing:
+                # Not every edit shows in an audit, and the other program may have written last.
+                self.syncer.distrust_rules()
+                self.request_sync()
 
     def _take_over(self) -> frozenset[str]:
         """Remove what a previous proxy or proxy mode left in the kernel, and return its names."""

@@ -95,6 +95,25 @@ def test_first_sync_deletes_the_kube_proxy_table(host: Host) -> None:
     assert "table ip kube-proxy" in remaining
 
 
+def test_an_edit_that_audits_cannot_see_is_reverted_when_a_conflict_ends(host: Host) -> None:
+    """A second agent's last sync can replace a Service's rules with as many different ones."""
+    put_web(host)
+    agent = host.agent("--iptables-sync-period", "300ms", backend=NFTABLES).start()
+    written = agent.tables()
+
+    def is_contested() -> bool:
+        host.namespace.run(["nft", "flush chain ip onenth nat-prerouting"])
+        until(lambda: agent.tables() == written, what=agent.recent_log)
+        return agent.metric("onenth_rules_contested", ip_family="IPv4") == 1
+
+    until(is_contested, what=agent.recent_log)
+    chain = next(name for name in written["onenth"] if name.startswith("tcp-cluster-"))
+    edit = f"add rule ip onenth {chain} accept;" * len(written["onenth"][chain])
+    host.namespace.run(["nft", f"flush chain ip onenth {chain}; {edit}"])
+
+    until(lambda: agent.tables() == written, what=agent.recent_log)
+
+
 def test_session_affinity_survives_a_restart(host: Host) -> None:
     """A restart rewrites the whole table, but must keep each endpoint's set of client IPs.
 
