@@ -1,13 +1,14 @@
-# The onenth image: Debian with iptables (legacy and nft), nftables, Python and the agent. Python
-# dependencies and build tools are pinned in requirements.lock. BuildKit is not required.
+# The onenth image: Debian with iptables (legacy and nft), nftables, the Python of .python-version
+# and the agent. Python dependencies and build tools are pinned in requirements.lock. BuildKit is
+# not required.
 #
-# Before a release, pin the base image of both stages as debian:trixie-slim@sha256:..., so that
-# Dependabot updates it. "docker buildx imagetools inspect debian:trixie-slim" prints the digest.
-# From then on, "make e2e" needs a registry.
+# Before a release, pin the base image of both stages as NAME@sha256:..., so that Dependabot updates
+# it. "docker buildx imagetools inspect NAME" prints the digest. From then on, "make e2e" needs a
+# registry.
 
-FROM debian:trixie-slim AS build
+FROM python:3.14-slim-trixie AS build
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends gcc libc6-dev python3-venv
+ && apt-get install --yes --no-install-recommends gcc libc6-dev
 WORKDIR /src
 COPY hack/uv.sh hack/
 COPY pyproject.toml requirements.lock ./
@@ -34,16 +35,17 @@ RUN rm -r /opt/onenth/lib/python3.*/site-packages/kubernetes/aio \
  && /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/onenth/lib
 
 
-FROM debian:trixie-slim
+FROM python:3.14-slim-trixie
 # Of the packages' documentation, keep the copyright notices, which their licenses require.
-# python3-minimal has bytecode for only part of the standard library. Every command would have to
-# compile the rest again.
+# The base image has no bytecode for the standard library, so every command would compile it again.
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends iptables libpython3-stdlib nftables python3-minimal \
+ && apt-get install --yes --no-install-recommends iptables nftables \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /var/log/* \
       /usr/share/man/* /usr/share/locale/* \
  && find /usr/share/doc -type f ! -name copyright -delete \
- && python3 -m compileall -q -f -j 0 --invalidation-mode unchecked-hash /usr/lib/python3.* \
+ && library="$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+ && rm -rf /usr/local/bin/pip* "$library"/site-packages/pip* "$library"/ensurepip "$library"/idlelib \
+ && python3 -m compileall -q -f -j 0 --invalidation-mode unchecked-hash "$library" \
  && groupadd --gid 65532 onenth \
  && useradd --uid 65532 --gid 65532 --home-dir / --no-create-home onenth
 COPY --from=build /opt/onenth /opt/onenth
@@ -72,6 +74,6 @@ ARG VERSION=unknown
 LABEL org.opencontainers.image.title="onenth" \
       org.opencontainers.image.description="Implements Kubernetes Services with iptables or nftables rules" \
       org.opencontainers.image.licenses="Apache-2.0" \
-      org.opencontainers.image.base.name="debian:trixie-slim" \
+      org.opencontainers.image.base.name="python:3.14-slim-trixie" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"

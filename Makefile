@@ -106,7 +106,7 @@ coverage: ## measure the branch coverage of agent/, including child processes (T
 	@$(BIN)/coverage report
 	@echo "open build/coverage/html/index.html"
 
-fresh: ## run make targets on a fresh, minimal Debian (DEBIAN="12 13", TARGETS="demo test"; needs root)
+fresh: ## run make targets on a fresh, minimal Debian (DEBIAN="12 13", TARGETS="demo test", PYTHON_VERSION; needs root)
 	@hack/setup.sh fresh
 	@for release in $(DEBIAN); do hack/fresh.sh $$release "make $(TARGETS)" || exit; done
 

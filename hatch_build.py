@@ -1,7 +1,5 @@
 """A hook for hatchling, the build backend, that records the commit in a wheel or an sdist."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

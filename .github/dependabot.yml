@@ -1,10 +1,12 @@
 version: 2
 updates:
   - package-ecosystem: github-actions
-    directory: /
+    directories: [/, /.github/actions/*]
     schedule: {interval: weekly}
     cooldown: {default-days: 7}
   - package-ecosystem: docker
     directory: /
+    ignore: # the image follows .python-version
+      - {dependency-name: python, update-types: ["version-update:semver-minor"]}
     schedule: {interval: weekly}
     cooldown: {default-days: 7}

@@ -1,7 +1,5 @@
 """Entry point for both ``onenth`` and ``python -m agent``."""
 
-from __future__ import annotations
-
 import sys
 
 

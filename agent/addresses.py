@@ -9,8 +9,6 @@ written entirely in hex, such as ``::102:304`` rather than ``::1.2.3.4``. Each a
 one canonical form, so other modules can compare addresses as strings.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import ipaddress
@@ -149,8 +147,8 @@ def canonical_addresses(printed: str) -> str:
     """Convert a string's dotted IPv6 addresses to hex: ``::1.2.3.4`` becomes ``::102:304``.
 
     Apply this to the output of iptables, nft and pyroute2, which format addresses with
-    inet_ntop(3). Strings from ``ipaddress`` need converting too: since Python 3.13, it prints
-    IPv4-mapped addresses as ``::ffff:1.2.3.4``.
+    inet_ntop(3). Strings from ``ipaddress`` need converting too: it prints IPv4-mapped addresses
+    as ``::ffff:1.2.3.4``.
     """
     return _DOTTED_V6.sub(_without_dots, printed)
 

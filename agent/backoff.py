@@ -1,7 +1,5 @@
 """Capped exponential backoff, without jitter."""
 
-from __future__ import annotations
-
 #: Prevents a float overflow. Any realistic maximum delay is reached well before this exponent.
 _MAX_EXPONENT = 64
 

@@ -4,10 +4,8 @@ A wheel, an sdist and the image carry their commit in ``COMMIT_FILE``. A checkou
 it starts, because an editable install follows its working tree.
 
 hatch_build.py and the Makefile use this module before anything is installed, so it imports only the
-standard library.
+standard library, and runs on a distribution's older Python too.
 """
-
-from __future__ import annotations
 
 import functools
 import hashlib

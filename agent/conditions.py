@@ -9,8 +9,6 @@ A *case* is one instance of a condition, such as one quarantined Service. It con
 to log, which also fill in the ``{placeholders}`` of the declaration.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

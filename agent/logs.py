@@ -4,8 +4,6 @@ Log an event with ``logs.get().info("event", key=value)``. structlog formats it 
 ``logging`` module writes it, so warnings from other libraries share the same stream and format.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

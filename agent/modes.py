@@ -6,8 +6,6 @@ A new mode also needs its defaults in ``agent.proxy.config.settings``: see ``MOD
 ``node_settings``.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -1,18 +1,13 @@
 """Helpers to format text for an 80-column terminal, decode it, and group lists."""
 
-from __future__ import annotations
-
-import itertools
 import json
 import re
 import textwrap
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-T = TypeVar("T")
-K = TypeVar("K")
 
 WIDTH = 80
 MAX_NAMES = 3
@@ -38,12 +33,12 @@ def pluralize(number: int, one: str, many: str = "") -> str:
     return f"{number:,} {noun}"
 
 
-def unique(items: Iterable[T]) -> list[T]:
+def unique[T](items: Iterable[T]) -> list[T]:
     """Remove duplicates, keeping the items in order of first occurrence."""
     return list(dict.fromkeys(items))
 
 
-def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+def group_by[T, K](items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     """Group items by a key, preserving their order. The input need not be sorted."""
     groups: dict[K, list[T]] = {}
     for item in items:
@@ -51,14 +46,7 @@ def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     return groups
 
 
-def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Yield lists of up to ``size`` items, like Python 3.12's ``itertools.batched``."""
-    remaining = iter(items)
-    while batch := list(itertools.islice(remaining, size)):
-        yield batch
-
-
-def batched_by_length(
+def batched_by_length[T](
     items: Iterable[T], *, length: Callable[[T], float], limit: Callable[[], float]
 ) -> Iterator[list[T]]:
     """Group items, in order, up to a total length. A longer item gets its own batch.

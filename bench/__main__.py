@@ -1,7 +1,5 @@
 """Run the benchmarks, print a table of the results, and save them as JSON."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import datetime as dt

@@ -4,8 +4,6 @@ The pages are plain Markdown so that they also render on GitHub. README.md is th
 the sections of docs/README.md become the navigation.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ minikube, or an existing cluster (``external``). When a test fails, that cluster
 saved in the ``--artifacts`` directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

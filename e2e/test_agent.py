@@ -1,7 +1,5 @@
 """Traffic survives agent crashes, restarts and upgrades, and the agent repairs flushed rules."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Run Kubernetes' upstream e2e tests for Service proxies. Use ``make conformance``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from typing import TYPE_CHECKING

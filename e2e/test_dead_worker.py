@@ -5,8 +5,6 @@ to its endpoints without waiting for Kubernetes. The workers use different proxy
 runs twice, with the workers swapping roles.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import TYPE_CHECKING

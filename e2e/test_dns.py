@@ -1,7 +1,5 @@
 """DNS over UDP keeps working while the CoreDNS pods are replaced."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

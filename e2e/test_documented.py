@@ -8,8 +8,6 @@ The docs use kind's default cluster name, so the kind tests fail if that cluster
 minikube tests avoid such conflicts by creating a new profile.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Run the documented commands that are slow, need internet access or load kernel modules."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Run the commands in the "See it work" section of docs/get-started.md."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING

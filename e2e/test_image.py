@@ -1,7 +1,5 @@
 """Test the container image's contents and behavior in plain Docker, without a cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import uuid
@@ -12,7 +10,7 @@ import pytest
 from agent import __version__
 from agent.build import build_version, commit
 from agent.failover.kernel.table import read_template
-from e2e.framework.docker import BASE, IMAGE, Docker, wait_healthy
+from e2e.framework.docker import IMAGE, PYTHON_BASE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
 from tests.support.deploy import helm
 from tests.support.fakes.certificates import write_accepted, write_rejected
@@ -105,7 +103,7 @@ def test_image_labels_have_version_revision_license_and_base(docker: Docker) -> 
     assert labels[prefix + "title"] == "onenth"
     assert labels[prefix + "version"] == __version__
     assert labels[prefix + "licenses"] == "Apache-2.0"
-    assert labels[prefix + "base.name"] == "debian:trixie-slim"
+    assert labels[prefix + "base.name"] == PYTHON_BASE
     assert labels[prefix + "revision"] == commit()
 
 
@@ -150,7 +148,7 @@ def test_image_keeps_the_copyright_notice_of_every_debian_package(docker: Docker
         "for name in $(dpkg-query --show --showformat '${Package} '); do"
         " notice=/usr/share/doc/$name/copyright; [ -s $notice ] || readlink -m $notice; done"
     )
-    missing_in_base = docker("run", "--rm", "--network", "none", BASE, "sh", "-c", script)
+    missing_in_base = docker("run", "--rm", "--network", "none", PYTHON_BASE, "sh", "-c", script)
     assert set(run_in_image(docker, "sh", "-c", script).split()) <= set(missing_in_base.split())
 
 

@@ -1,7 +1,5 @@
 """Run the commands in docs/migrate.md under continuous traffic."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the ``kubectl onenth`` plugin against a real kubectl, API server, kubelets and agents."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

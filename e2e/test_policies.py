@@ -1,7 +1,5 @@
 """Test ``internalTrafficPolicy``, ``externalTrafficPolicy`` and health check node ports."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

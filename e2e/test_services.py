@@ -1,7 +1,5 @@
 """Basic Service behavior on a real cluster, and the diagnostic commands in the agent's pod."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ Usage: ``python hack/cited_paths.py``, in the root of a checkout.
 A path may leave out its first directories, as ``sync/drift.py`` does.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 To change the dashboard, edit ``ROWS`` and run ``make install-yaml``, which runs this script.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

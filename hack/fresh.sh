@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs a shell command as root on a fresh, minimal Debian that has only make and a copy of the
-# checkout. Only the host's DNS, apt, pip and proxy settings carry over. The environment is reset
-# to PATH, HOME and the proxy variables. `hack/setup.sh fresh` installs this script's dependencies.
+# Runs a shell command as root on a fresh, minimal Debian that has only make, Python and a copy of
+# the checkout. Only the host's DNS, apt, pip and proxy settings carry over. The environment is
+# reset to PATH, HOME and the proxy variables. `hack/setup.sh fresh` installs the dependencies.
 #
-# Usage: hack/fresh.sh 12|13 COMMAND
+# Usage: [PYTHON_VERSION=3.15] hack/fresh.sh 12|13 COMMAND
 #
 # The new system lives on a tmpfs in its own mount and PID namespaces. When the command exits, the
 # kernel kills any remaining processes and frees the tmpfs. The script therefore needs no cleanup
@@ -82,6 +82,7 @@ echo "installing a minimal Debian $1 for: $2"
 mkdir -p "$root"
 mount --types tmpfs --options mode=755 fresh "$root"
 install_debian "${codenames[$1]}"
+hack/python.sh "$root"
 copy_client_settings
 copy_checkout
 enter "$2"

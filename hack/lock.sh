@@ -7,7 +7,7 @@
 # We avoid uv's own format, uv.lock, because it hardcodes the package index URL for every file.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-hack/uv.sh pip compile --quiet --generate-hashes --universal --python-version 3.11 \
+hack/uv.sh pip compile --quiet --generate-hashes --universal --python-version "$(<.python-version)" \
   --no-emit-index-url --no-annotate --custom-compile-command hack/lock.sh \
   --extra plugin --group install --group build --group test-all --group lint --group docs \
   --group fuzz --group vm --group audit \

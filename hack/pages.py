@@ -6,8 +6,6 @@ Unlike ``python -m http.server``, it doesn't do a reverse DNS lookup of its addr
 lookup takes many seconds if the DNS server is unreachable, as in an isolated network namespace.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from http.server import SimpleHTTPRequestHandler

@@ -5,8 +5,6 @@ failover chart and the results table in docs/performance.md come from
 docs/pictures/failover-results.json, a copy of the file that ``make failover-report`` writes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -28,14 +28,14 @@ has() {
   command -v "$1" >/dev/null 2>&1
 }
 
+python_version="$(<.python-version)"
+
 is_recent_python() {
-  "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+  "$1" -c "import sys; sys.exit(sys.version_info < (${python_version/./, }))" 2>/dev/null
 }
 
-# Prefer the distribution's Python, which is an optimized build like the one in the container image.
-# A Python compiled by pyenv takes a third longer to run the same code.
-if [ -z "${PYTHON:-}" ] && is_recent_python /usr/bin/python3; then
-  export PYTHON=/usr/bin/python3
+if [ -z "${PYTHON:-}" ] && is_recent_python "python$python_version"; then
+  export PYTHON="python$python_version"
 fi
 python="${PYTHON:-python3}"
 
@@ -62,8 +62,7 @@ apt_install() { # apt_install PACKAGE...
 
 install_required_packages() {
   local missing=()
-  has "$python" || missing+=(python3)
-  "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+  [ -d .venv ] || "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
   case "$purpose" in
     plugin | docs | audit) ;;
     lint)
@@ -207,7 +206,7 @@ unpack_neighbors() {
   for archive in "$scratch"/archives/*.deb; do
     dpkg-deb --fsys-tarfile "$archive" | tar --extract --keep-directory-symlink --directory "$root"
   done
-  "$python" -m compileall -q "$root/usr/lib/python3"
+  PATH="$root/usr/bin:/usr/bin" python3 -m compileall -q "$root/usr/lib/python3" # Debian's runs them
   mv "$root" "$tools"
 }
 
@@ -249,14 +248,18 @@ uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locke
 }
 
 require_recent_python() {
+  if is_recent_python .venv/bin/python; then
+    return
+  fi
   if ! is_recent_python "$python"; then
-    echo "$python is $("$python" --version 2>&1), but 3.11 or newer is required: set PYTHON to a newer interpreter" >&2
+    echo "$python is not Python $python_version or newer: install one, for example with" \
+      "\"uv python install $python_version\", and put it in PATH or set PYTHON to it" >&2
     exit 3
   fi
+  rm -rf .venv # an older Python created it
 }
 
 install_python_packages() { # install_python_packages [--group GROUP]...
-  require_recent_python
   [ -d .venv ] || echo "setting up .venv with $("$python" --version)"
   uv_install --require-hashes --requirements pyproject.toml --extra plugin --group install "$@"
   # uv always rebuilds a project that is named on the command line. If it is listed in a
@@ -273,9 +276,8 @@ install_for_checks() { # install_for_checks [--group GROUP]...
 
 # Installs the plugin for the current user, outside the checkout. It doesn't use python-iptables.
 install_plugin() {
-  require_recent_python
   echo python-iptables >"$scratch/excluded.txt"
-  hack/uv.sh tool install --python "$python" --excludes "$scratch/excluded.txt" \
+  hack/uv.sh tool install --python .venv --excludes "$scratch/excluded.txt" \
     --constraints requirements.lock --build-constraints requirements.lock --reinstall-package onenth \
     '.[plugin]'
 }
@@ -290,6 +292,7 @@ install_for_all_tests() { # install_for_all_tests [--group GROUP]...
   install_python_packages --group test-all "$@"
 }
 
+require_recent_python
 case "$purpose" in
   run)
     install_required_packages

@@ -20,8 +20,9 @@ run_guest() {
   # whenever it is imported.
   mkdir /run/host
   mount -t 9p -o ro,trans=virtio,cache=loose,msize=524288 host /run/host
-  local dir status=0
-  for dir in /usr/bin /usr/sbin /usr/lib/{x86_64-linux-gnu,gcc,python3*} "$PWD"/{.tools,.venv,agent,tests}; do
+  local dir library status=0
+  library="$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+  for dir in /usr/bin /usr/sbin /usr/lib/{x86_64-linux-gnu,gcc} "$library" "$PWD"/{.tools,.venv,agent,tests}; do
     mount --bind "/run/host$(realpath "$dir")" "$dir"
   done
   export TMPDIR=/var/tmp HYPOTHESIS_STORAGE_DIRECTORY=/var/tmp/hypothesis # writable, in memory

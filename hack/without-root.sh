@@ -23,7 +23,7 @@ mv /usr/bin/apt-get /root
 useradd --create-home contributor
 chown --recursive contributor .
 
-install_packages git python3-venv
+install_packages git
 as_user git init --quiet
 as_user make lint
 

@@ -1,7 +1,5 @@
 """Entry points of ``kubectl-onenth`` and ``kubectl_complete-onenth``, which kubectl invokes."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The commands of ``kubectl onenth``: arguments, help and exit codes."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import TYPE_CHECKING, NoReturn

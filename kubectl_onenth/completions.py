@@ -5,8 +5,6 @@ per line, followed by a Cobra completion directive:
 https://github.com/kubernetes/sample-cli-plugin#shell-completion
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from click.shell_completion import ShellComplete

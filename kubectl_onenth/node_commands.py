@@ -5,10 +5,8 @@ queried are listed in the report. InspectionError is raised instead if every nod
 one failure is due to missing permissions or a version mismatch.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from agent.errors import InspectionError
 from agent.linux.nft.chain import MAX_COMMENT
@@ -27,7 +25,6 @@ if TYPE_CHECKING:
     from kubectl_onenth.reports.top_report import TopReport
     from kubectl_onenth.reports.verify_report import VerifyReport
 
-T = TypeVar("T")
 
 JSON = "--output=json"
 #: How long an agent's audit may take, on top of the request timeout.
@@ -88,7 +85,7 @@ def count_connections(
     return top_report(responses, name, service)
 
 
-def _run_on_nodes(
+def _run_on_nodes[T](
     agent_runner: AgentRunner,
     nodes: Sequence[ClusterNode],
     arguments: Sequence[str],

@@ -1,7 +1,5 @@
 """The kubectl-style options, cluster setup and error handling shared by the plugin's commands."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -4,11 +4,9 @@ Reports quote output from nodes, which is untrusted and could contain terminal e
 Every line of a text report or warning is therefore sanitized with ``printable``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from rich.console import Console
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
 
     from kubectl_onenth.reports.cluster_report import ClusterReport
 
-T = TypeVar("T")
 
 TEXT_FORMATS = ("text", "wide")
 
@@ -43,7 +40,7 @@ class Terminal:
         """Whether a live display is possible: the format is text or wide, and stdout is a TTY."""
         return self._output in TEXT_FORMATS and self._console.is_terminal
 
-    def progress(self, items: Iterable[T], total: int) -> Iterator[T]:
+    def progress[T](self, items: Iterable[T], total: int) -> Iterator[T]:
         """Yield ``items`` while showing a progress bar on stderr.
 
         The bar is hidden if stderr isn't a TTY, ``total`` is below 2, or ``refresh`` is running.

@@ -1,7 +1,5 @@
 """Setup shared by all tests: the Hypothesis profile, a clean environment and common fixtures."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import threading

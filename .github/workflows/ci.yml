@@ -48,11 +48,7 @@ jobs:
   python:
     permissions:
       contents: read
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14", "3.15"] # the runner has 3.12, and Debian 13 has 3.13
     uses: ./.github/workflows/make.yml # zizmor: ignore[self-repository] (see release.yml)
     with:
       target: demo test
-      python: ${{ matrix.python }}
+      python: "3.15" # the other jobs use .python-version

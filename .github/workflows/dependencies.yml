@@ -28,7 +28,8 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
-      - run: sudo make lock audit
+      - uses: ./.github/actions/python # zizmor: ignore[self-repository] (see release.yml)
+      - run: sudo env PATH="$PATH" make lock audit
       - name: Open a pull request if a version changed
         run: |
           git diff --quiet -- requirements.lock && exit 0

@@ -21,6 +21,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+      - uses: ./.github/actions/python # zizmor: ignore[self-repository] (see release.yml)
       - run: make docs
       - name: Replace the gh-pages branch
         working-directory: build/site

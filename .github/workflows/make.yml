@@ -10,7 +10,7 @@ on:
         type: string
         required: true
       python:
-        description: A Python version to use instead of the runner's
+        description: A Python version to use instead of the one in .python-version
         type: string
         default: ""
 permissions: {}
@@ -27,19 +27,13 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests run earlier commits
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with:
-          init-shell: none
-          generate-run-shell: false
       - name: Load the iptables kernel modules
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
       - name: Let the tests that drop root's capabilities read the checkout
         run: chmod o+x "$HOME" # the runner's home directory has mode 0750
-      - name: Install Python
-        if: inputs.python
-        env:
-          VERSION: ${{ inputs.python }}
-        run: micromamba create --yes --prefix "$RUNNER_TEMP/python" --channel conda-forge "python=$VERSION"
+      - uses: ./.github/actions/python # zizmor: ignore[self-repository] (see release.yml)
+        with:
+          version: ${{ inputs.python }}
       - name: Download minikube
         if: contains(inputs.target, 'PROVIDER=minikube')
         working-directory: ${{ runner.temp }}
@@ -62,8 +56,7 @@ jobs:
       - name: make
         env:
           TARGET: ${{ inputs.target }}
-          PYTHON: ${{ inputs.python && format('{0}/python/bin/python', runner.temp) }}
         run: |
           read -ra arguments <<<"$TARGET"
           # Without MINIKUBE_FORCE, minikube's Docker driver refuses to run as root.
-          sudo env PATH="$PATH" PYTHON="$PYTHON" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"
+          sudo env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"

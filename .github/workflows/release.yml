@@ -35,10 +35,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with:
-          init-shell: none
-          generate-run-shell: false
+      - uses: ./.github/actions/python # zizmor: ignore[self-repository]
       - name: Build the wheel, manifests and chart for this repository
         run: sudo env PATH="$PATH" make release REPOSITORY="$GITHUB_REPOSITORY"
       - name: Check that the tag matches the package version

@@ -1,7 +1,5 @@
 """``onenth cleanup``: remove the rules that onenth or kube-proxy created, in any proxy mode."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

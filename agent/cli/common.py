@@ -1,11 +1,9 @@
 """Options, errors and exit codes that several commands share."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 import yaml
@@ -18,7 +16,6 @@ from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-C = TypeVar("C", bound="Callable[..., Any]")
 
 EXIT_RUNTIME_ERROR = 1
 EXIT_USAGE = 2
@@ -78,7 +75,7 @@ class Seconds(click.FloatRange):
         return seconds
 
 
-def family_option(command: C) -> C:
+def family_option[C: Callable[..., Any]](command: C) -> C:
     """Add ``--family``, ``-4`` and ``-6`` to a command.
 
     The command receives ``family`` as ``"IPv4"``, ``"IPv6"``, or None for both.
@@ -93,7 +90,7 @@ def family_option(command: C) -> C:
     return command
 
 
-def version_option(program: str) -> Callable[[C], C]:
+def version_option[C: Callable[..., Any]](program: str) -> Callable[[C], C]:
     """Return a ``--version`` option. Unlike Click's, it identifies the build only when asked."""
 
     def print_and_exit(context: click.Context, _option: click.Parameter, is_given: bool) -> None:

@@ -1,7 +1,5 @@
 """``onenth config``: print the effective configuration."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -8,8 +8,6 @@ Finally, it kills a pod to compare two failover levels. With ``none``, a connect
 the dead pod fails. With ``retry``, the node sends the client's retransmitted SYN to another pod.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """``onenth explain``: show a Service's rules on this node, and what they do with real packets."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING

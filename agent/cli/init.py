@@ -4,8 +4,6 @@
 container runs this command first. It is the equivalent of kube-proxy's ``--init-only``.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import click

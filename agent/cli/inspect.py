@@ -1,7 +1,5 @@
 """``onenth inspect``: a hidden command, through which the kubectl plugin queries a node."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ Each subcommand lives in the module of the same name, which is imported only whe
 codes are documented in docs/reference/commands.md.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import gc

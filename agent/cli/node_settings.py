@@ -1,7 +1,5 @@
 """Configuration for commands that must pick the same proxy mode as this node's agent."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.cli.common import print_notes

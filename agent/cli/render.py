@@ -3,8 +3,6 @@
 The target node doesn't have to exist, so flags describe its addresses and kernel features.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

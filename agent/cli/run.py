@@ -1,7 +1,5 @@
 """``onenth run``: start the agent, or handle a one-shot kube-proxy flag such as ``--cleanup``."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """``onenth status``: fetch a running agent's ``/statusz`` and print a one-screen summary."""
 
-from __future__ import annotations
-
 import http
 import sys
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """``onenth top``: show new and established connections per endpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import functools

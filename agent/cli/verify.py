@@ -1,7 +1,5 @@
 """``onenth verify``: have the agent audit its rules, and report each problem as a finding."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

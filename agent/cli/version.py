@@ -1,7 +1,5 @@
 """``onenth version``: print the version information to include in a bug report."""
 
-from __future__ import annotations
-
 import os
 import platform
 from importlib import metadata

@@ -1,7 +1,5 @@
 """Build the agent's components, and wire them together."""
 
-from __future__ import annotations
-
 import functools
 import time
 from typing import TYPE_CHECKING

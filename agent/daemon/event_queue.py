@@ -5,8 +5,6 @@ queue, one tenant's frequent updates could therefore build a backlog that delays
 queue keeps only the latest event for each object, and serves namespaces round-robin.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import queue

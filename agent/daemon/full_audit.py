@@ -5,13 +5,11 @@ running. It has any drift repaired in the usual way, and then audits again to se
 worked. Requests that arrive during an audit share the next one.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -34,9 +32,8 @@ if TYPE_CHECKING:
     from agent.report.checks.findings import Finding
     from agent.report.checks.settings_check import KernelCheck
 
-T = TypeVar("T")
 #: A task that yields the seconds to pause after each slice, and returns a result.
-_Sliced = Generator[float, None, T]
+type _Sliced[T] = Generator[float, None, T]
 
 #: The share of a core that audits may use over time, and how far they may run ahead of it.
 _CPU_SHARE = 0.25

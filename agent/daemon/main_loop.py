@@ -8,8 +8,6 @@ If a thread dies, the process exits so that it gets restarted. Otherwise, part o
 stop working without anyone noticing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

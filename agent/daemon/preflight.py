@@ -1,7 +1,5 @@
 """Startup checks and kernel setup that run before the agent writes any Service rules."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Build the components that report on the agent: metrics, health checks, status and Events."""
 
-from __future__ import annotations
-
 import functools
 import os
 import platform

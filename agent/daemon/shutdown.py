@@ -1,7 +1,5 @@
 """Handle signals so that the agent stops between rule transactions, never during one."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from typing import TYPE_CHECKING

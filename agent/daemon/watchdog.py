@@ -1,7 +1,5 @@
 """Detect a hung main loop, and exit the process if it doesn't recover."""
 
-from __future__ import annotations
-
 import faulthandler
 import math
 import sys

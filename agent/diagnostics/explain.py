@@ -4,8 +4,6 @@ The command doesn't read the Kubernetes API, so it can't tell which endpoints a 
 have, or whether a NetworkPolicy is why another node's pod doesn't reply. The kubectl plugin can.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 It uses the same clients and the same judge as ``explain``, and adds probes from other nodes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import TYPE_CHECKING
 

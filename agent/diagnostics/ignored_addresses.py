@@ -1,7 +1,5 @@
 """Find out why a Service's external IP or load balancer IP isn't served on this node."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

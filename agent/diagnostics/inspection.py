@@ -1,7 +1,5 @@
 """Carry out a ``NodeRequest``: send probes and connections, and read rules, routes and sysctls."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The endpoints come from the node's rules, and the sample pod from its interfaces
 listens for the probes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ The kubectl plugin sends a request to ``onenth inspect`` as JSON, compressed wit
 in URL-safe base64. ``onenth explain`` handles its own requests in the same way.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 

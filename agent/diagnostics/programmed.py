@@ -4,8 +4,6 @@ Both proxy modes can pick an endpoint with a *cascade* of rules: with n endpoint
 from 0) matches 1/(n-i) of the connections that reach it.
 """
 
-from __future__ import annotations
-
 import enum
 from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,11 +4,9 @@ A *target* is what the user typed: a Service, an IP or a node port. It expands t
 destinations.
 """
 
-from __future__ import annotations
-
 import enum
 import re
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import msgspec
 
@@ -17,8 +15,6 @@ from agent.addresses import Family, bracketed, parse_ip, split_endpoint
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-
-T = TypeVar("T")
 
 _NAME = r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?"
 _SERVICE = re.compile(rf"{_NAME}/{_NAME}(:[a-z0-9-]+)?")
@@ -214,7 +210,7 @@ def parse_service_name(name: str, namespace: str) -> tuple[str, str]:
     return f"{match[2]}/{match[1]}", (match[3] or "").strip(".")
 
 
-def matching_ports(target: ExplainTarget, ports: Iterable[tuple[str, int, T]]) -> list[T]:
+def matching_ports[T](target: ExplainTarget, ports: Iterable[tuple[str, int, T]]) -> list[T]:
     """Filter ``(port name, port number, value)`` tuples by the target, and return the values.
 
     A match by name takes precedence over a match by number. A target without a port matches all.

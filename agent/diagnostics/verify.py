@@ -4,8 +4,6 @@ The agent repairs any drift that it finds, and also checks sysctls and routes. T
 reply into findings, which make the command fail, and looks for leftovers.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

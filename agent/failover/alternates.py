@@ -13,8 +13,6 @@ changes to a large Service don't touch the maps. Retries depend on this too: the
 when a connection is refused, and expect it to hold the same endpoint when the client retransmits.
 """
 
-from __future__ import annotations
-
 import zlib
 from functools import cached_property
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The conditions of failover, and the events from which they follow."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.conditions import Condition, Declaration, Impact, case_of

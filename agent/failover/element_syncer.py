@@ -7,8 +7,6 @@ of those rules (``withdraw``), and new ones are only added after the sync (``upd
 Any method that writes can raise KernelError, which ``agent.failover.table_syncer`` handles.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Protocol

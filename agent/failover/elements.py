@@ -5,8 +5,6 @@ An element is a ``(set name, fields)`` pair. Most are keyed by a Service address
 or the counting of connections that get no endpoint. The maps hold its alternates.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover import alternates, rules, sets

@@ -1,7 +1,5 @@
 """Kernel features that failover can run without, and what is lost when each is missing."""
 
-from __future__ import annotations
-
 import enum
 
 from agent.errors import KernelError

@@ -24,8 +24,6 @@ Service's connections, once it has failed every probe for five seconds. In a clu
 each of those probes needs a witness.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

@@ -1,7 +1,5 @@
 """Track which of the failover table's sets have recently been too full to take an element."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The formats are defined in RFC 791 (IPv4), 792 (ICMP), 4443 (ICMPv6), 8200 (IPv6) and 9293 (TCP).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 

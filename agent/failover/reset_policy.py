@@ -12,8 +12,6 @@ abandoned too, and all of its connections to a node are reset once ``agent.failo
 has confirmed that the node is dead.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Replace the failover table with an empty one, using the features that the kernel has."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover import rules

@@ -4,8 +4,6 @@
 *dynamic* sets, whose elements expire.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.proxy.state.failures import Reason

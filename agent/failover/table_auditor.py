@@ -1,7 +1,5 @@
 """Find what other programs have changed in the ``onenth-failover`` table."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The kernel operations that it takes to write and audit the ``onenth-failover`` table."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from agent.failover.element_syncer import ElementKernel

@@ -4,8 +4,6 @@ A *tally* is a set in which the rules count each destination's failed connection
 expire and come back, so their counters can start over between two readings.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:

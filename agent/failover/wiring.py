@@ -8,8 +8,6 @@ If the ``failover`` setting is ``eject`` or ``full``, background threads also pr
 detect dead ones, and reset connections to dead endpoints.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from typing import TYPE_CHECKING

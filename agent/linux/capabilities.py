@@ -1,7 +1,5 @@
 """Check which Linux capabilities this process has."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -18,8 +18,6 @@ Functions that talk to the kernel raise the same errors as ``NetlinkSocket``. Th
 are defined in ``linux/netfilter/nfnetlink_conntrack.h``.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

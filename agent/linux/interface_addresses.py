@@ -4,8 +4,6 @@ Addresses are listed with our own netlink client. They are polled every second, 
 too slow to decode one for every pod's veth. The message format is defined in ``linux/if_addr.h``.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

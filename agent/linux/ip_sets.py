@@ -6,8 +6,6 @@ in ``linux/netfilter/ipset/ip_set.h``. Requests go to this thread's network name
 All functions raise KernelError if a request fails.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from pathlib import Path

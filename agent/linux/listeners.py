@@ -4,8 +4,6 @@ The file formats are defined by the kernel's ``get_tcp4_sock`` and ``udp4_format
 IPv6 counterparts.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from pathlib import Path

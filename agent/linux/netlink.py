@@ -9,8 +9,6 @@ Requests go to the network namespace of the thread that opened the socket. The w
 defined in netlink(7) and ``linux/netlink.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

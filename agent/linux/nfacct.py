@@ -3,8 +3,6 @@
 The message format is defined in ``linux/netfilter/nfnetlink_acct.h``.
 """
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from typing import Any
@@ -55,7 +53,7 @@ def read_packets(name: str) -> int | None:
     """Return a counter's packet count, or None if the counter is missing or can't be read."""
     try:
         (counter,) = _request(f"reading nfacct counter {name}", name, _NFNL_MSG_ACCT_GET)
-    except (NetlinkError, PrivilegeError):
+    except NetlinkError, PrivilegeError:
         return None
     return int(counter.get_attr("NFACCT_PKTS"))
 

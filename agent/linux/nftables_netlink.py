@@ -12,10 +12,9 @@ Large dumps and frequent requests use our own ``NetlinkSocket`` for speed, rathe
 The message format is defined in ``linux/netfilter/nf_tables.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
+import itertools
 import math
 from collections import Counter
 from functools import partial
@@ -41,7 +40,6 @@ from agent.linux.netlink import (
 )
 from agent.linux.nftables_outline import ChainOutline, TableOutline
 from agent.linux.pyroute2_query import query
-from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -264,7 +262,7 @@ def find_elements(
     action = f"looking up {name}"
     found = []
     with NetlinkSocket() as channel:
-        for batch in batched(keys, _MAX_LOOKUPS_PER_BATCH):
+        for batch in itertools.batched(keys, _MAX_LOOKUPS_PER_BATCH, strict=False):
             bodies = list(map(request, batch))
             replies, errors = channel.query_batch(action, FAMILIES[family], _GET_ELEMENTS, bodies)
             if failures := set(errors) - {errno.ENOENT}:

@@ -1,7 +1,5 @@
 """The *outline* of an nftables table: its chains and rule handles, which are cheap to read."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:

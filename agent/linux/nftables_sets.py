@@ -7,8 +7,6 @@ Everything that takes a socket raises KernelError if a request fails. The messag
 in ``linux/netfilter/nf_tables.h``.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import socket

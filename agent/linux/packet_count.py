@@ -1,7 +1,5 @@
 """Read how many IP packets the calling thread's network namespace has received."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.addresses import Family

@@ -4,8 +4,6 @@ Links are listed with our own netlink client, because pyroute2 is too slow to de
 pod. The message format is defined in ``linux/if_link.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket
@@ -70,7 +68,7 @@ def pod_networks(bridge: str) -> set[str]:
     """
     try:
         return _read_pod_networks(set(_ports_of(bridge)))
-    except (KernelError, OSError):
+    except KernelError, OSError:
         return set()
 
 

@@ -4,10 +4,8 @@ pyroute2 runs its own asyncio event loop, so the calling thread must not already
 Requests go to the calling thread's network namespace.
 """
 
-from __future__ import annotations
-
 import errno
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyroute2.netlink import exceptions
 
@@ -17,10 +15,10 @@ from agent.linux.netlink import DUMP_ATTEMPTS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-Result = TypeVar("Result")
 
-
-def query(action: str, open_socket: Callable[[], Any], read: Callable[[Any], Result]) -> Result:
+def query[Result](
+    action: str, open_socket: Callable[[], Any], read: Callable[[Any], Result]
+) -> Result:
     """Call ``read`` with a new socket and return its result, retrying if a dump is interrupted.
 
     The socket is closed on return, so ``read`` must consume any generators that pyroute2 gives it.

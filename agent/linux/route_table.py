@@ -5,8 +5,6 @@ seconds to decode thousands of them. The file formats are defined by the kernel'
 ``fib_route_seq_show`` and ``ipv6_route_seq_show``.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from pathlib import Path

@@ -4,8 +4,6 @@ Lookups by destination IP use our own netlink client. Thousands of them would ta
 pyroute2. The message format is defined in ``linux/rtnetlink.h``.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys
@@ -66,7 +64,7 @@ def is_source_accepted(source: str, interface: str, destination: str) -> bool:
         query(f"route to {destination}", IPRoute, lambda sock: sock.route("get", **packet))
     except NetlinkError as error:
         return error.number not in _RP_FILTER_ERRNOS
-    except (KernelError, OSError):
+    except KernelError, OSError:
         return True
     return True
 

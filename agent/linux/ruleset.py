@@ -1,7 +1,5 @@
 """The cheap questions that polls ask of nftables, including the tables of iptables-nft."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Each child runs in its own session, so a signal sent to the agent's process grou
 doesn't interrupt a rule update. The agent lets the child finish before shutting down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

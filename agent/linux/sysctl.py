@@ -7,8 +7,6 @@ may have been configured by other means.
 Sysctls under ``net`` are those of the calling thread's network namespace.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -56,7 +54,7 @@ def read_int(name: str) -> int | None:
     """Return a setting's value, or None if it is missing, unreadable or not an integer."""
     try:
         return int((ROOT / name).read_text("ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -103,7 +101,7 @@ def tcp_timeouts() -> dict[str, int]:
     """
     prefix = "nf_conntrack_tcp_timeout_"
     with as_kernel_error("reading the conntrack timeouts"):
-        # On Python 3.13, ``glob`` would take a directory that it can't open for an empty one.
+        # ``glob`` would take a directory that it can't open for an empty one.
         settings = (ROOT / "net/netfilter").iterdir()
         paths = sorted(path for path in settings if path.name.startswith(prefix))
         return {path.name.removeprefix(prefix): int(path.read_text("ascii")) for path in paths}
@@ -117,7 +115,7 @@ def ephemeral_ports(candidates: Iterable[int]) -> list[int]:
     try:
         first, last = map(int, (ROOT / LOCAL_PORTS).read_text("ascii").split())
         reserved = set(_parse_port_list((ROOT / RESERVED_PORTS).read_text("ascii")))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [port for port in candidates if first <= port <= last and port not in reserved]
 

@@ -4,8 +4,6 @@ Failures are recognized by phrases in stderr, taken from iptables 1.8.9, nft 1.0
 ``strerror`` and dynamic linker.
 """
 
-from __future__ import annotations
-
 import signal
 from typing import NamedTuple
 

@@ -4,14 +4,12 @@ Workers compete with the main thread for the GIL. After each run of its task (a 
 therefore sleeps in proportion to the CPU time it used, no matter how often it is woken.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from abc import ABC, abstractmethod
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.backoff import backoff_delay
@@ -22,7 +20,6 @@ if TYPE_CHECKING:
 
     from agent.conditions import Cases
 
-T = TypeVar("T")
 
 #: A task that has been failing for this long has outlasted several retries.
 _LASTING_SECONDS = 10.0
@@ -33,7 +30,7 @@ def retry_seconds(retries: int) -> float:
     return backoff_delay(retries, initial=1.0, maximum=60.0)
 
 
-def run_in_background(name: str, task: Callable[[], T]) -> Future[T]:
+def run_in_background[T](name: str, task: Callable[[], T]) -> Future[T]:
     """Run ``task`` once in a new thread. The future gets its result or KernelError."""
     future = Future[T]()
     future.set_running_or_notify_cancel()

@@ -1,7 +1,5 @@
 """Implements ``onenth cleanup``, which removes onenth's and kube-proxy's rules in every mode."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

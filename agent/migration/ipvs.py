@@ -13,8 +13,6 @@ before IPVS sees the packet. The interface is also kept for as long as the node 
 Everything here operates on the calling thread's network namespace.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from functools import partial

@@ -9,8 +9,6 @@ IPv6 neighbor discovery is unaffected, because unlike ARP it only replies for ad
 interface on which the request arrived.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """Detect whether kube-proxy is running on this node, and ask it for its proxy mode."""
 
-from __future__ import annotations
-
 import enum
 from http import HTTPStatus
 from typing import NamedTuple

@@ -5,8 +5,6 @@ rules outlive the process that wrote them, and onenth writes the same iptables c
 doesn't help either, because it returns 200 even before the first sync.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -9,8 +9,6 @@ A migration doesn't wait here, because the scheduler starts the agent only after
 gone (``deploy/kube-proxy-patch.yaml``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ purpose, until a full cleanup or a rollback.
 The ``list_*`` functions return a lazy ``LeftoverList``, which reads the kernel on each use.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ onenth has no ipvs mode. It uses nftables mode if the node supports it, and ipta
 The agent and the CLI share this check so that they make the same choice.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Prepare at startup for the ways in which onenth differs from the kube-proxy mode it replaces."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

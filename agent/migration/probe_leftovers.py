@@ -5,8 +5,6 @@ process is killed. Its name contains the port ID of a netlink socket that the pr
 container on the node can tell whether it is still in use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -8,9 +8,8 @@ The public functions raise HostError without CAP_NET_ADMIN. Without CAP_NET_RAW,
 iptables-legacy, and leave it alone.
 """
 
-from __future__ import annotations
-
 import functools
+import itertools
 import time
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,7 @@ from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
 from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError
-from agent.text import batched, pluralize
+from agent.text import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -188,7 +187,7 @@ def _delete_flows_to_unknown_endpoints(rules: InstalledRules, family: Family) ->
         return is_translated and is_to_service and flow.endpoint[0] not in endpoint_ips
 
     stale = filter(is_stale, conntrack.connections(family, "udp"))
-    batches = batched(stale, conntrack.DELETIONS_PER_BATCH)
+    batches = itertools.batched(stale, conntrack.DELETIONS_PER_BATCH, strict=False)
     deleted = sum(conntrack.delete(family, batch) for batch in batches)
     items = (pluralize(deleted, "stale UDP flow"),) if deleted else ()
     return CleanupResult(family.value, items)

@@ -5,8 +5,6 @@ hosts from reaching 127.0.0.0/8 while the ``route_localnet`` sysctl is enabled. 
 marker for Calico (see ``kernel.calico``).
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A node can have rules of any mode, written by onenth or by kube-proxy, whichever
 in. Health checks, conntrack cleanup and ``agent.migration`` therefore ask every mode.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ iptables mode takes them as the sign that ipvs mode's chains may exist, and remo
 ``agent.migration.ipvs`` then removes the sets.
 """
 
-from __future__ import annotations
-
 from agent.addresses import Family
 from agent.linux import ip_sets
 

@@ -5,8 +5,6 @@ Each proxy mode (iptables or nftables) adds the facts that only it needs, in its
 ``kernel_facts`` method.
 """
 
-from __future__ import annotations
-
 from agent import logs
 from agent.errors import KernelError
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet

@@ -4,8 +4,6 @@ Each mode also implements ``agent.proxy.installed_rules``. The tests in
 ``tests/extended/kernel/proxy/contract`` check both interfaces for every mode in ``agent.modes``.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:

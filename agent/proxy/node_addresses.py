@@ -1,7 +1,5 @@
 """Tell the node's own IP addresses from the Service IPs that another proxy has left on it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.linux.interface_addresses import InterfaceAddress, interface_names, list_addresses

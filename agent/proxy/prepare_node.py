@@ -1,7 +1,5 @@
 """Apply the configured kernel settings, for ``onenth init`` and ``onenth run``."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ rules can therefore neither send requests nor pose as the agent, even if it runs
 An agent that has failover, or no status page, offers its status on a second such socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

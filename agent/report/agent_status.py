@@ -1,13 +1,11 @@
 """The status document that the agent serves on ``/statusz`` and that ``onenth status`` reads."""
 
-from __future__ import annotations
-
 import datetime as dt
 import enum
 import heapq
 import ipaddress
 from collections import Counter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -237,10 +235,7 @@ class FailingService(FailureCount, frozen=True):
         return f"{self.service} {self.port}: {self.reason}, {self.connections:,} since {self.since}"
 
 
-Row = TypeVar("Row", bound=FailureCount)
-
-
-def worst_first(rows: Iterable[Row]) -> list[Row]:
+def worst_first[Row: FailureCount](rows: Iterable[Row]) -> list[Row]:
     """Sort failures before retries. Namespaces take turns, so that none fills a shortened list."""
     turns: Counter[tuple[bool, str]] = Counter()
 

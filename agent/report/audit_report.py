@@ -1,7 +1,5 @@
 """The agent's reply to ``onenth verify``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """Keep the list of the conditions that hold, and log how it changes."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The conditions of the proxy. Failover declares its own."""
 
-from __future__ import annotations
-
 from agent.conditions import Condition, Declaration, Impact
 
 

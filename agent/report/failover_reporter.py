@@ -1,7 +1,5 @@
 """Report failover activity in the log, metrics, status and Kubernetes Events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent import logs

@@ -1,7 +1,5 @@
 """Report the connections that fail at each Service, and the flows that send invalid packets."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent import logs

@@ -14,8 +14,6 @@ The ``/healthz`` and ``/livez`` responses include kube-proxy's fields. None of t
 connectivity beyond this node.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Serve the health check node ports of Services."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Keep track of the API objects that failed validation."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Write log lines, and keep the latest ones for the status."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import TYPE_CHECKING
 

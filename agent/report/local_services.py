@@ -4,8 +4,6 @@
 drops their connections to such a Service's external addresses on a node without an endpoint.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.state.cursor import Cursor

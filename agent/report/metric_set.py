@@ -1,10 +1,8 @@
 """Helpers that register Prometheus metrics and record their metadata for the generated docs."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from prometheus_client import (
     CollectorRegistry,
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
 #: A callback that reads a metric. It returns a number, or None to omit the metric from the scrape.
 #: For a metric with labels, it returns a number per series: ``{("IPv4",): 3, ("IPv6",): 0}``.
 Reader = Callable[[], float | Mapping[tuple[str, ...], float] | None]
-M = TypeVar("M", bound=Counter | Gauge | Histogram)
 
 #: Default histogram buckets, doubling from 1 ms to about 16 s. They match the buckets of
 #: kube-proxy's sync duration metric.
@@ -139,7 +136,9 @@ class MetricSet:
         return metric
 
 
-def _initialize_series(metric: M, labels: Mapping[str, Sequence[str]]) -> M:
+def _initialize_series[M: Counter | Gauge | Histogram](
+    metric: M, labels: Mapping[str, Sequence[str]]
+) -> M:
     """Initialize a series for every combination of label values, and return the metric."""
     if labels:
         for values in itertools.product(*labels.values()):

@@ -4,8 +4,6 @@ Metrics that also exist in kube-proxy 1.36 (pkg/proxy/metrics/metrics.go) keep t
 labels and buckets, so existing dashboards and alerts still work. The rest start with ``onenth_``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ probes on the same port, and pyroute2 can't read kernel counters from inside a r
 handler collects on a worker thread instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import weakref

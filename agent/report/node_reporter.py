@@ -1,7 +1,5 @@
 """Report on the node: its Node object, its kernel, and other programs that write Service rules."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -1,7 +1,5 @@
 """Report the API objects that are invalid or too large."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Kind

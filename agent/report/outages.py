@@ -7,8 +7,6 @@ Tenants decide how many Services fail, so the number of series is bounded. A fai
 room is counted without the Service's name or, if necessary, without its namespace too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The places that the reporters write to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

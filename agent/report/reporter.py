@@ -4,8 +4,6 @@ The reporters turn the events of ``agent.proxy.sync.events`` into logs, metrics,
 Kubernetes Events. The *status* is the summary of the agent's state that is served on ``/statusz``.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import threading

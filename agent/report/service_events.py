@@ -4,8 +4,6 @@ Whoever can read a Service's namespace can read these Events, so they must not m
 namespaces. That rules out errors from iptables-restore and nft, which can quote any rule.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Get the status of a running agent, for the commands on its node."""
 
-from __future__ import annotations
-
 import http
 from urllib.parse import urlencode
 

@@ -8,8 +8,6 @@ The page shows connection counts from ``onenth top``, which runs on demand in a 
 process so that it doesn't delay rule updates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import concurrent.futures

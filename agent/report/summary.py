@@ -1,7 +1,5 @@
 """Reduce the agent's conditions and progress to its overall state and a one-line summary."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.conditions import Impact, all_conditions

@@ -1,7 +1,5 @@
 """Report syncs and audits. Each sync is logged as one line, with its triggers and result."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

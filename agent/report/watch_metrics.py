@@ -1,7 +1,5 @@
 """Record metrics about API server requests, and track whether the watches are failing."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@ Each algorithm gets its own node, on which every Service uses it. The results co
 connection, and replacing or removing one endpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import io

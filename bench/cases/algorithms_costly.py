@@ -4,8 +4,6 @@ Any tenant can select an algorithm, so this uses Services up to the largest that
 limits allow (see docs/limits.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

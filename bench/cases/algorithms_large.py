@@ -4,8 +4,6 @@ Each algorithm gets its own node, on which every Service uses it. The results co
 endpoint changes, the agent's memory, and the diagnostic commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -3,8 +3,6 @@
 The proxies take turns in nftables mode, and each result is based on the medians of several starts.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -5,8 +5,6 @@ the rules with iptables-save. On nft, these figures only apply to a node whose r
 since the last round, because a quiet node isn't audited.
 """
 
-from __future__ import annotations
-
 import statistics
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ instead derived from the log, which records when each sync finished and how long
 in that sync had waited.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import datetime as dt

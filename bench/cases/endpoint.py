@@ -8,8 +8,6 @@ including child processes (see ``bench.harness.timing``). The elapsed time is pr
 The agent's *own CPU time*, which it spends before starting iptables-restore, is also reported.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

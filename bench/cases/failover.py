@@ -6,8 +6,6 @@ using endpoints on dead nodes. Sync overhead is only measured for ``eject``, whi
 that ``retry`` does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

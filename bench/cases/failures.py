@@ -3,8 +3,6 @@
 No Service has an endpoint. The baseline is the same agent before any client has called.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import socket

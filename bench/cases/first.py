@@ -6,8 +6,6 @@ the baseline is a *bare restore*: iptables-restore run on the same input, withou
 ``bench.cases.mixed`` compares a start on iptables-nft ("nft") with kube-proxy's.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.iptables.kernel.backend_choice import Backend

@@ -8,8 +8,6 @@ A measurement lasts until the proxy is idle again, and covers its child processe
 cluster has limits: on the small one, most of the time goes to starting Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools
@@ -22,7 +20,6 @@ from agent.addresses import Family
 from agent.diagnostics.node_report import NodeRequest, encode_request
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.linux import conntrack
-from agent.text import batched
 from bench import limits
 from bench.harness import mixed_cluster, objects
 from bench.harness.cgroup import Cgroup, missing_cgroup
@@ -243,7 +240,7 @@ def _send_queries() -> None:
 
 def _delete_flows() -> None:
     flows = list(conntrack.connections(Family.V4, "udp"))
-    for batch in batched(flows, conntrack.DELETIONS_PER_BATCH):
+    for batch in itertools.batched(flows, conntrack.DELETIONS_PER_BATCH, strict=False):
         conntrack.delete(Family.V4, batch)
 
 

@@ -5,8 +5,6 @@ is ``nft -f`` run directly on the same commands, and iptables mode on the nft ba
 modes, the measured time includes compiling the rules.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 

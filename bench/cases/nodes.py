@@ -5,8 +5,6 @@ overhead is that of ``--failover eject`` relative to ``--failover retry``, which
 nodes. Both agents run in nftables mode against the same real API server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -11,8 +11,6 @@ Every Service has one endpoint, so endpoint selection costs the same on all node
 the same round are compared, because the speed of a shared machine varies within seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -5,8 +5,6 @@ for a timer before doing so, which is why the results are elapsed time rather th
 the failure rates have limits.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Another program commits to its own chain three times per second, so a dump of a 
 finishes. Both latencies are wall-clock times, and end when the new rule shows up in the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import TYPE_CHECKING

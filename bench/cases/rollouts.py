@@ -8,8 +8,6 @@ The baseline is an agent with ``--failover retry``, which doesn't reset connecti
 same time, on a second node with the same load.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

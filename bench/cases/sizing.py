@@ -17,8 +17,6 @@ process and on the peak of a restart on iptables-legacy relative to a first sync
 depends on the kernel and on the versions of iptables and nft.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import sys

@@ -7,8 +7,6 @@ The baseline is one sync per change, measured on the same agent with changes tha
 The storm's CPU time includes the agent's audits (periodic drift checks), but the baseline doesn't.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import re

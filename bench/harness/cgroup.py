@@ -7,8 +7,6 @@ cgroup that reads it first, so binaries and libraries that are already cached do
 Both cgroup v1 and v2 are supported, if they are mounted at ``/sys/fs/cgroup``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ are identified by number. A benchmark first feeds the agent the setup events fro
 then times ``line(0)``, ``line(1)`` and so on. Each such iteration is called a *turn*.
 """
 
-from __future__ import annotations
-
 import abc
 from typing import TYPE_CHECKING
 

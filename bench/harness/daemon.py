@@ -4,8 +4,6 @@ Both processes share a network namespace. The server holds the Services and Endp
 by ``bench.harness.objects``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import http.client

@@ -5,15 +5,13 @@ Services and endpoints, and the *syncers*, which write the rules for those Servi
 attribute named ``kernel`` is the object through which a syncer runs iptables or nft.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, Self
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
     from agent.proxy.iptables.sync.kernel_interface import Kernel
     from agent.proxy.sync.family_syncer import Measure
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Layout = Literal["auto", "flat", "tree"]
 
 #: Timeout for iptables-restore and other commands, in seconds. The slowest restore takes minutes.
@@ -94,7 +90,7 @@ class EmptyTestbed:
         self.namespace.close(grace=1.0)
         self._directory.cleanup()
 
-    def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call ``function`` inside the testbed's network namespace, and return its result."""
         return self.namespace.call(function, *args, **kwargs)
 

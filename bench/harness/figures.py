@@ -1,7 +1,5 @@
 """Benchmark results ("figures") and their limits, printed as a table or saved as JSON."""
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import platform

@@ -6,8 +6,6 @@ enabled, a sync also updates the *failover table*, a separate nftables table who
 failed connections on another endpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import io

@@ -5,14 +5,12 @@ shares of the other traits are the constants below. A cluster starts with the Se
 smaller one that has the same seed, and the first three are always ``DNS``, ``WEB`` and ``ROLLOUT``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
+import itertools
 import random
 from typing import TYPE_CHECKING
 
-from agent.text import batched
 from bench.harness import objects
 
 if TYPE_CHECKING:
@@ -82,7 +80,8 @@ class Workload:
 
     def slices(self) -> Iterator[Object]:
         """Yield the EndpointSlices. A Service without pods has an empty one."""
-        for part, pods in enumerate(list(batched(self.pods, _ENDPOINTS_PER_SLICE)) or [()]):
+        batches = itertools.batched(self.pods, _ENDPOINTS_PER_SLICE, strict=False)
+        for part, pods in enumerate(list(batches) or [()]):
             yield self._slice(pods, 2 * part)
             if self.is_dual_stack:
                 ipv6 = self._slice(pods, 2 * part + 1)

@@ -6,8 +6,6 @@ The objects are as large as those from a real API server. They include fields th
 ignores, such as managedFields and targetRef, because receiving and skipping them takes time.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from typing import TYPE_CHECKING, Any

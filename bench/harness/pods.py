@@ -4,8 +4,6 @@ One network namespace is the client pod. Another stands in for every endpoint in
 treating all endpoint IPs as local. Each is connected to the node's namespace by a veth pair.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import select

@@ -3,8 +3,6 @@
 The API server and the proxy share a network namespace, so only one proxy can run at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http
 import itertools

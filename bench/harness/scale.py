@@ -4,8 +4,6 @@ Most pass/fail limits in ``bench.limits`` are defined for 5,000 Services with te
 quick run uses fewer Services, and ``Scale.of`` scales a limit down to match.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from bench import limits

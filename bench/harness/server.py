@@ -6,8 +6,6 @@ The server holds SERVICES Services with ENDPOINTS endpoints each. Once it is rea
 kubeconfig to the path KUBECONFIG and prints its URL.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

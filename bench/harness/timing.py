@@ -8,17 +8,13 @@ Elapsed (wall-clock) time is used for latencies. Alternating between a measureme
 exposes both to the same background load.
 """
 
-from __future__ import annotations
-
 import gc
 import resource
 import time
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-T = TypeVar("T")
 
 
 class Timing(NamedTuple):
@@ -34,7 +30,7 @@ class Timing(NamedTuple):
         return self.own + self.children
 
 
-def time_call(function: Callable[[], T], *, tidy: bool = True) -> tuple[T, Timing]:
+def time_call[T](function: Callable[[], T], *, tidy: bool = True) -> tuple[T, Timing]:
     """Call ``function``, and return its result and how long it took.
 
     If ``tidy`` is true, run the garbage collector first, so that earlier garbage isn't counted.
@@ -65,7 +61,7 @@ def median(values: Sequence[float]) -> float:
     return percentile(values, 50)
 
 
-def run_interleaved(rounds: int, *measurements: Callable[[], T]) -> list[list[T]]:
+def run_interleaved[T](rounds: int, *measurements: Callable[[], T]) -> list[list[T]]:
     """Run each measurement once per round, and return one list of samples per measurement.
 
     The order is reversed after each round to avoid bias: a measurement can slow down the next one,

@@ -5,12 +5,10 @@ each variant to its CPU seconds (see ``bench.harness.timing``). Only samples fro
 compared, because the machine's speed varies over time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.linux import nftables_netlink
@@ -41,7 +39,6 @@ _CONNECTION_RUNS = 5
 #: Number of warm-up rounds, whose results are discarded.
 _WARMUP = 2
 _UNITS = {"ms": 1e3, "us": 1e6}
-Variant = TypeVar("Variant")
 
 
 class VariantNode:
@@ -97,7 +94,7 @@ class VariantNode:
         return self.testbed.call(time_call, sync, tidy=False)[1].cpu
 
 
-def connection_rounds(
+def connection_rounds[Variant](
     new_nodes: Callable[[contextlib.ExitStack], Mapping[Variant, VariantNode]],
     *,
     services: int,
@@ -128,7 +125,7 @@ def connection_rounds(
     return rounds
 
 
-def change_rounds(
+def change_rounds[Variant](
     nodes: Mapping[Variant, VariantNode], change: changes.Change, turns: int
 ) -> list[dict[Variant, float]]:
     """Time ``change`` on every node ``turns`` times, and return the rounds, excluding warm-up."""
@@ -142,14 +139,16 @@ def change_rounds(
     return rounds[_WARMUP:]
 
 
-def one_round(turn: int, samples: Mapping[Variant, Callable[[], float]]) -> dict[Variant, float]:
+def one_round[Variant](
+    turn: int, samples: Mapping[Variant, Callable[[], float]]
+) -> dict[Variant, float]:
     """Take one sample of each variant, in a random order seeded by ``turn``."""
     variants = list(samples)
     random.Random(turn).shuffle(variants)  # noqa: S311 (reproducible order)
     return {variant: samples[variant]() for variant in variants}
 
 
-def compared(
+def compared[Variant](
     name: str,
     rounds: Sequence[Mapping[Variant, float]],
     ratio: tuple[Variant, Variant],

@@ -4,8 +4,6 @@ A new cluster must look healthy. During rollouts, the plugin must report persist
 not the transient ones caused by pods coming and going.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -14,8 +14,6 @@ The measurements are written to failover.json in the artifacts directory. With `
 same scenarios measure kube-proxy instead, but don't assert on its failure rates.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -10,8 +10,6 @@ with failover and one without, and logs a line like this every second::
     03:17:56  with failover:  0 of 50 failed    without: 13 of 50 failed
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

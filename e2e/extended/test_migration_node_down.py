@@ -1,7 +1,5 @@
 """Follow the migration and rollback guides while a node is down, under continuous traffic."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Roll back a broken agent, switch modes and drop privileges as documented, under traffic."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

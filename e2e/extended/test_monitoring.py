@@ -1,7 +1,5 @@
 """Check the metrics, alerts, Grafana dashboard and documented queries against a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Services recover after a node reboots."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from e2e.framework.rules import wait_programmed

@@ -1,7 +1,5 @@
 """The agents keep Services working while the API server is down."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from e2e.framework.agents import probe, samples

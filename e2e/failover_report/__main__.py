@@ -3,8 +3,6 @@
 Other load makes requests slow. ``--append`` collects several runs, to get medians and ranges.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -5,8 +5,6 @@ and k6 pod. By default, each pod runs three *clients*: a new connection per requ
 keep-alive, and HTTP/2.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

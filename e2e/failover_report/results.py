@@ -6,8 +6,6 @@ that one of the figures must meet. The file maps each scenario's name to a list 
 tables give their medians and ranges.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from typing import TYPE_CHECKING, Any, NamedTuple

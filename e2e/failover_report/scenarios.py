@@ -6,8 +6,6 @@ misleading. The *victim* is the node that gets powered off. It runs half of the 
 *servers*).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import functools

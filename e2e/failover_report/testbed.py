@@ -9,8 +9,6 @@ be unfair to kube-proxy: it syncs at most once per second, so updates to the ext
 delay the one being measured.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

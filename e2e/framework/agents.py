@@ -1,7 +1,5 @@
 """Control the DaemonSet of onenth's node agent, and query the agents' metrics and health."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Save each node's rules, conntrack entries, logs, metrics and routes after a test fails."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from e2e.framework.agents import METRICS_PORT, SELECTOR

@@ -5,8 +5,6 @@ the node's rules and kill its processes. The toolbox and the test pods reuse the
 no other image has to be pulled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ A *stream* is all such traffic from one client to one cluster IP. Tests run stre
 disruption and count the failures. The clients run e2e/pods/connects.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -6,9 +6,8 @@ directory.
 If ``debian:trixie-slim`` can't be pulled, a substitute with the same name is built with
 debootstrap, so that the project's Dockerfile works without a registry. The substitute includes the
 host's apt settings, pip settings and CA certificates, so builds can use the host's package mirrors.
+The substitute for the official Python image adds conda-forge's Python to it.
 """
-
-from __future__ import annotations
 
 import contextlib
 import fcntl
@@ -35,6 +34,8 @@ STATE = Path("/var/cache/onenth-e2e")
 RUN = Path("/run/onenth-e2e")
 PID_FILE = RUN / "docker.pid"
 BASE = "debian:trixie-slim"
+PYTHON_VERSION = (ROOT / ".python-version").read_text("ascii").strip()
+PYTHON_BASE = f"python:{PYTHON_VERSION}-slim-trixie"
 IMAGE = f"onenth:{__version__}"
 #: A copy of IMAGE with a different digest, for upgrade tests.
 NEXT = f"onenth:{__version__}-next"
@@ -51,6 +52,12 @@ _EMPTIED_DIRECTORIES = (
     "usr/share/doc", "usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian",
     "var/cache/apt", "var/lib/apt/lists", "var/log",
 )  # fmt: skip
+#: Removes what the official Python image doesn't have, so that the two have a similar size.
+_SLIM_PYTHON = """
+rm -r conda-meta share/terminfo lib/libpython3*
+find . -name __pycache__ -prune -exec rm -r {} +
+strip bin/python3 lib/python3.*/lib-dynload/*.so
+"""
 _CAP_SYS_RESOURCE = 1 << 24
 
 
@@ -191,6 +198,8 @@ class Docker:
         """Build ``IMAGE`` from the project's Dockerfile, and ``NEXT`` from ``IMAGE``."""
         if not self.pull(BASE):
             self._build_base_image()
+        if not self.pull(PYTHON_BASE):
+            self._build_python_image()
         version, revision = f"VERSION={__version__}", f"REVISION={commit()}"
         self.build(ROOT, IMAGE, "--build-arg", version, "--build-arg", revision)
         with tempfile.TemporaryDirectory() as directory:
@@ -212,6 +221,14 @@ class Docker:
             archive = Path(directory, "base.tar")
             run("tar", "--numeric-owner", "-C", str(tree), "-cf", str(archive), ".", timeout=300)
             self("import", str(archive), BASE, timeout=300)
+
+    def _build_python_image(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            tree = Path(directory, "tree")
+            run(str(ROOT / "hack/python.sh"), str(tree), timeout=900)
+            run("bash", "-ec", _SLIM_PYTHON, cwd=tree / "opt/python")
+            Path(directory, "Dockerfile").write_text(f"FROM {BASE}\nCOPY tree /\n")
+            self.build(Path(directory), PYTHON_BASE)
 
 
 @contextlib.contextmanager

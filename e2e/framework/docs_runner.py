@@ -11,8 +11,6 @@ For example, ``host docker push * => digest`` finds the command in the docs that
 The docs contain placeholders, such as ``NAME``, which ``DocsRunner.replacements`` maps to values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -237,8 +235,8 @@ class DocsRunner:
     def prepare_node(self) -> None:
         """Prepare the control plane node for installing the agent as a systemd service.
 
-        Waits until kube-proxy is gone, copies the repository to /srv, and writes the agent's
-        config.
+        Waits until kube-proxy is gone, copies the repository to /srv, installs Python, and writes
+        the agent's config.
         """
         config = {
             "hostnameOverride": CONTROL_PLANE,
@@ -247,6 +245,7 @@ class DocsRunner:
         }
         self.shell(f"{KUBECTL} wait pods -l k8s-app=kube-proxy --for=delete --timeout=60s")
         self.shell(f"rm onenth.tar; docker cp . {CONTROL_PLANE}:/srv")
+        self.shell(f"hack/python.sh python; docker cp python/. {CONTROL_PLANE}:/")
         self.node(f"mkdir /etc/onenth && echo '{json.dumps(config)}' > /etc/onenth/config.yaml")
         self.node("apt update")
 

@@ -1,7 +1,5 @@
 """A real HAProxy that health-checks the nodes, like a load balancer in front of a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import functools

@@ -1,7 +1,5 @@
 """A common interface for running commands in pods, on nodes, and on the test machine."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import http.client

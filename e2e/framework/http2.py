@@ -1,7 +1,5 @@
 """Run nginx and curl in pods, to see what happens to HTTP/2 connections during a disruption."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, NamedTuple

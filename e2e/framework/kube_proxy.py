@@ -1,7 +1,5 @@
 """Run kubeadm's kube-proxy add-on in a kind cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Run kubectl with a fixed kubeconfig."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

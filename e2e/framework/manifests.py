@@ -1,7 +1,5 @@
 """Render the manifests in deploy/ for the end-to-end tests."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from e2e.framework.agents import METRICS_PORT

@@ -4,8 +4,6 @@ An ``Operator`` runs sections of the guides, while an ``Observer`` checks their 
 The *canary* is the first node to be migrated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

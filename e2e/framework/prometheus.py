@@ -1,7 +1,5 @@
 """Run a real Prometheus on the test machine, to scrape the agents and evaluate onenth's alerts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

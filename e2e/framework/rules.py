@@ -1,7 +1,5 @@
 """Read a node's iptables or nftables rules, to tell when a Service has been programmed."""
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import TYPE_CHECKING

@@ -12,8 +12,6 @@ For example, ``host docker push * => digest`` runs the documented ``docker push`
 machine, and expects "digest" in the output.
 """
 
-from __future__ import annotations
-
 _FIRST_SERVICE = """
     host * status daemonset/onenth --timeout=180s
     host kubectl wait * nodes *

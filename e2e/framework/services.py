@@ -1,7 +1,5 @@
 """Create Services for the workloads in end-to-end tests."""
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 from typing import TYPE_CHECKING, Any

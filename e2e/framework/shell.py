@@ -1,9 +1,7 @@
 """Run subprocesses and poll for conditions in the end-to-end tests."""
 
-from __future__ import annotations
-
 import subprocess
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tests.support.wait import until
 
@@ -11,7 +9,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-T = TypeVar("T")
 #: The default timeout for commands and polling, in seconds. It is generous enough that only a
 #: failing test reaches it, even on a busy machine.
 TIMEOUT = 300.0
@@ -49,7 +46,7 @@ def run(
     return result
 
 
-def wait_for(
+def wait_for[T](
     what: str,
     poll: Callable[[], T],
     *,

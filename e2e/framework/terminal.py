@@ -1,7 +1,5 @@
 """Run commands such as ``make kind`` in the repository, without touching the user's clusters."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Generate test traffic: batches of connections, and continuous background load."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Manifests for echo server Deployments, and helpers to scale and restart any Deployment."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The only argument is a directory. Each of its subdirectories holds ``leaf.pem``,
 ``ca.pem``, and gets a ``kubeconfig`` with that CA embedded. Prints ``serving`` once all are up.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import signal

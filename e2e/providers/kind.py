@@ -1,7 +1,5 @@
 """Create a kind cluster for the e2e tests (``--provider kind``), and simulate node failures."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

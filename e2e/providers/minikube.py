@@ -1,7 +1,5 @@
 """Create a minikube cluster in a new profile for the e2e tests (``--provider minikube``)."""
 
-from __future__ import annotations
-
 import secrets
 from typing import TYPE_CHECKING
 

@@ -4,11 +4,9 @@ A failure on one node doesn't raise. It produces a ``NoResponse`` with the reaso
 results from the other nodes can still be reported.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from agent.build import build_version
 from agent.errors import InspectionError
@@ -35,7 +33,6 @@ if TYPE_CHECKING:
     from kubectl_onenth.api.kubeconfig import KubeContext
     from kubectl_onenth.objects.nodes import ClusterNode
 
-T = TypeVar("T")
 
 #: Maximum number of concurrent commands. This limits the load on the API server, which relays them.
 MAX_PARALLEL = 32
@@ -110,7 +107,7 @@ class AgentRunner:
         """Forget which nodes were unresponsive, so that ``ask`` stops skipping them."""
         self._dead_nodes.clear()
 
-    def ask(
+    def ask[T](
         self,
         commands: Sequence[NodeCommand],
         decode: Callable[[CommandOutput], T],
@@ -181,7 +178,7 @@ class AgentRunner:
                 if version == build_version():
                     del by_image[image]
 
-    def _decode(
+    def _decode[T](
         self,
         node: ClusterNode,
         output: CommandOutput | NoResponse,

@@ -1,11 +1,9 @@
 """The kubectl plugin's read-only API client, which turns failures into user-facing errors."""
 
-from __future__ import annotations
-
 import functools
 import re
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
 
     from kubectl_onenth.api.kubeconfig import KubeContext
 
-T = TypeVar("T")
 
 #: Maximum size of a list response. A list of 5,000 Nodes is about 100 MB.
 _MAX_LIST_BYTES = 512 * 2**20
@@ -61,7 +58,7 @@ class _KubeletConfig(msgspec.Struct):
     kubeletconfig: KubeletDns
 
 
-def _decode_items(body: bytes, kind: type[T], warn: Callable[[str], None]) -> Iterator[T]:
+def _decode_items[T](body: bytes, kind: type[T], warn: Callable[[str], None]) -> Iterator[T]:
     """Decode the items of a JSON list response, skipping invalid ones with a warning."""
     decoder = msgspec.json.Decoder(kind)
     for item in decode_json(msgspec.json.Decoder(_List).decode, body).items or ():
@@ -194,10 +191,12 @@ class ClusterClient(Client):
             ) as response:
                 body = response.read(_MAX_KUBELET_BYTES)
             return decode_json(msgspec.json.Decoder(_KubeletConfig).decode, body).kubeletconfig
-        except (ApiError, ValueError):
+        except ApiError, ValueError:
             return KubeletDns()
 
-    def _list(self, resource: Resource, namespace: str, kind: type[T], **selectors: str) -> list[T]:
+    def _list[T](
+        self, resource: Resource, namespace: str, kind: type[T], **selectors: str
+    ) -> list[T]:
         """List a resource in one namespace, or cluster-wide if ``namespace`` is empty."""
         what = f"the {resource.plural} in {namespace}" if namespace else resource.plural
         timeouts = (self._timeout, self._timeout)

@@ -6,22 +6,18 @@ toward the concurrency limit. ThreadPoolExecutor would keep counting it, and wou
 thread when the process exits.
 """
 
-from __future__ import annotations
-
 import collections
 import queue
 import threading
 import time
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-T = TypeVar("T")
 
-
-def fan_out(
+def fan_out[T](
     calls: Sequence[Callable[[], T]], *, bound: int, timeout: float
 ) -> Iterator[tuple[int, Future[T]]]:
     """Run up to ``bound`` calls at a time, and yield ``(index, future)`` as each one finishes.
@@ -48,7 +44,7 @@ def fan_out(
             yield position, result
 
 
-def _run(
+def _run[T](
     position: int, call: Callable[[], T], finished: queue.SimpleQueue[tuple[int, Future[T]]]
 ) -> None:
     result: Future[T] = Future()

@@ -1,7 +1,5 @@
 """Select a cluster, user and namespace from kubeconfig files, the same way kubectl does."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

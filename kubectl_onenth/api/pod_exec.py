@@ -10,8 +10,6 @@ to pings prove that the node is alive. With v5, the API server would send those 
 while waiting 30 s for a dead node's kubelet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from http import HTTPStatus
@@ -169,7 +167,7 @@ class PodExec:
                 query = {"ports": f"{port},{CLOSED_PORT}"}
                 stream = self._handshake(connection, (namespace, pod, "portforward"), query)
                 errors = _read_forward_errors(stream, connection)
-        except (InspectionError, websocket.WebSocketException, OSError, ValueError, _TooLargeError):
+        except InspectionError, websocket.WebSocketException, OSError, ValueError, _TooLargeError:
             return None
 
         if b"refused" in errors[_TESTED_ERRORS]:
@@ -284,5 +282,5 @@ def _parse_status(body: bytes) -> _ApiStatus:
     """Parse a JSON ``Status``, or return an empty one if ``body`` is anything else."""
     try:
         return msgspec.json.decode(body, type=_ApiStatus)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return _ApiStatus()

@@ -1,7 +1,5 @@
 """Compare what the nodes report with the API objects, and one round with another."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

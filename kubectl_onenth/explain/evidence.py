@@ -1,7 +1,5 @@
 """What the nodes report to ``kubectl onenth explain``: rules, probes and test connections."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import TYPE_CHECKING, NamedTuple

@@ -5,8 +5,6 @@ of which is an address, port and protocol that a client connects to. *Client nod
 the client's connections start or enter the cluster.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import TYPE_CHECKING, NamedTuple

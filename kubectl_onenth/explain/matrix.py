@@ -3,8 +3,6 @@
 That package's docstring says which probes are sent, and what their results mean.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from typing import TYPE_CHECKING, NamedTuple

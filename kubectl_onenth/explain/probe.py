@@ -8,8 +8,6 @@ Service nor a compromised node can make it send more. But the destinations come 
 tenant chooses where some probes go through an ExternalName, an EndpointSlice or a pod's dnsConfig.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import time

@@ -4,8 +4,6 @@ Only the nodes, the client and the target's Service are essential. If anything e
 the result says so in a caveat, so that a user with limited permissions still gets an answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import TYPE_CHECKING

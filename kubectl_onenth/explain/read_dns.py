@@ -1,7 +1,5 @@
 """Read the objects that decide whether a client can resolve a Service's DNS name."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ The *verdict* is the one-line summary at the top. The most severe conclusion det
 The verdict says "connections pass" only if every cell of the matrix passed.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from typing import TYPE_CHECKING

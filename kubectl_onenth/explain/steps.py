@@ -5,8 +5,6 @@ like a failure. After any failure, we therefore pause and look again, and report
 If a rollout replaces every pod in the meantime, the report may name only the symptom.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

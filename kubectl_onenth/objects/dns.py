@@ -3,8 +3,6 @@
 Source: https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

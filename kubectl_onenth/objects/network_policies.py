@@ -3,8 +3,6 @@
 Source: https://kubernetes.io/docs/concepts/services-networking/network-policies/
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING, Any
 

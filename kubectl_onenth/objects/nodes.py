@@ -1,7 +1,5 @@
 """Pair each of the cluster's Nodes with the onenth agent pod that runs on it."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """The kubectl plugin's view of a Kubernetes Pod: its IPs, labels, ports and container states."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -181,7 +179,7 @@ class PodObject(Struct, frozen=True):
         status = (self.metadata.annotations or {}).get("k8s.v1.cni.cncf.io/network-status", "[]")
         try:
             networks = msgspec.json.decode(status, type=list[_AttachedNetwork])
-        except (msgspec.DecodeError, RecursionError):  # anyone who can edit the pod can write it
+        except msgspec.DecodeError, RecursionError:  # anyone who can edit the pod can write it
             return ""
         return next((each.name for each in networks if each.gateway and not each.default), "")
 

@@ -1,7 +1,5 @@
 """Explain why a pod is not ready, based on its conditions, container statuses and Events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Struct

@@ -6,8 +6,6 @@ reads fields that the agent ignores, such as the selector and the pod behind eac
 A *DNS-only* Service is headless or an ExternalName, and so has no rules on the nodes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec

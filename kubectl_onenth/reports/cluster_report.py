@@ -4,11 +4,9 @@ Every report starts with a one-line summary, the *verdict*, and ends with any no
 checked.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,8 +16,6 @@ from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-K = TypeVar("K", bound=Hashable)
 
 
 class OverallResult(enum.Enum):
@@ -84,7 +80,7 @@ class ClusterReport(msgspec.Struct, frozen=True):
         raise NotImplementedError
 
 
-def group_nodes(pairs: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
+def group_nodes[K: Hashable](pairs: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
     """Given ``(node, value)`` pairs, map each value to its nodes, most common value first."""
     groups: dict[K, dict[str, None]] = {}
     for node, value in pairs:

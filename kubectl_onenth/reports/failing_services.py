@@ -1,7 +1,5 @@
 """Merge the nodes' failing Services into one table, for ``status`` and ``top``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.report.agent_status import FailureCount, worst_first

@@ -4,8 +4,6 @@ Much of the content comes from nodes and is untrusted, so it must go through ``p
 reaches a terminal. Throughout, ``wide`` means ``-o wide``, which turns off abbreviation.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.text import MAX_NAMES, abbreviate_list, pluralize, unique, wrap_paragraph
@@ -99,4 +97,4 @@ def table(header: Sequence[str], rows: Sequence[tuple[Sequence[str], str]]) -> I
     columns = zip(*(cells for cells, _ in all_rows), strict=True)
     widths = [max(map(len, column)) for column in columns]
     for cells, style in all_rows:
-        yield Line("  ".join(map(str.ljust, cells, widths)).rstrip(), style)
+        yield Line("  ".join(map(str.ljust, cells, widths, strict=True)).rstrip(), style)

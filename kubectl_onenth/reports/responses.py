@@ -4,11 +4,9 @@ A node may be compromised, so its output is validated to keep it from crashing o
 plugin.
 """
 
-from __future__ import annotations
-
 import enum
 import re
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
 
     from kubectl_onenth.objects.nodes import ClusterNode
 
-T = TypeVar("T")
 
 _MAX_COUNT = 2**64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
@@ -72,7 +69,7 @@ class InvalidResponseError(ValueError):
     """A command failed on a node, or its output is malformed."""
 
 
-def decode_json(output: CommandOutput, kind: type[T]) -> T:
+def decode_json[T](output: CommandOutput, kind: type[T]) -> T:
     """Decode a command's ``-o json`` output as type ``kind``.
 
     Exit code 1 is accepted, since commands use it to report that they found problems.
@@ -108,7 +105,7 @@ def check_counts(numbers: Iterable[float | None]) -> None:
         raise ValueError("invalid number")
 
 
-def successful_responses(responses: Mapping[str, T | NoResponse]) -> dict[str, T]:
+def successful_responses[T](responses: Mapping[str, T | NoResponse]) -> dict[str, T]:
     """Return the responses by node name, leaving out every ``NoResponse``."""
     return {
         node: response

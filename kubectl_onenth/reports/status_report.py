@@ -1,7 +1,5 @@
 """Build the report for ``kubectl onenth status``: a table of each node agent's health."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING
 
@@ -198,7 +196,7 @@ def _seconds_between(earlier: str, later: str) -> int | None:
     """Return the seconds between two RFC 3339 timestamps, or None if either is empty or invalid."""
     try:
         difference = dt.datetime.fromisoformat(later) - dt.datetime.fromisoformat(earlier)
-    except (ValueError, TypeError):  # TypeError: only one has a time zone
+    except ValueError, TypeError:  # TypeError: only one has a time zone
         return None
     return max(0, int(difference.total_seconds()))
 

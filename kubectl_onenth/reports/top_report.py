@@ -1,7 +1,5 @@
 """Build the report for ``kubectl onenth top``: connections per endpoint, summed across nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -4,8 +4,6 @@ The plugin runs ``onenth verify`` on each node. This module merges the results, 
 once with the affected nodes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

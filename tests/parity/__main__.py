@@ -5,8 +5,6 @@ Usage: python -m tests.parity CASES.jsonl[.gz] ...
 ``recorded/README.md`` describes the file format.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

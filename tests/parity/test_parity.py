@@ -5,8 +5,6 @@ results. Those in ``WRITTEN`` are handwritten from kube-proxy's documentation, a
 golden file were recorded from a real kube-proxy.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@ keys. Node settings and expected chains that a case omits default to those in ``
 To simulate a large cluster, ``extraEndpoints: N`` adds a Service with N unready endpoints.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A clock that tests set by hand."""
 
-from __future__ import annotations
-
 
 class Clock:
     """A replacement for ``time.monotonic`` that returns ``now``, in seconds."""

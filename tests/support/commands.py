@@ -1,7 +1,5 @@
 """Run the onenth CLI in-process."""
 
-from __future__ import annotations
-
 from click.testing import CliRunner, Result
 
 from agent.cli.main import cli

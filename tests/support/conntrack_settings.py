@@ -1,7 +1,5 @@
 """A conntrack configuration for tests in which the agent must leave the kernel's values alone."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from agent.proxy.config.loader import load

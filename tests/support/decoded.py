@@ -3,8 +3,6 @@
 The default Service is shop/web. For plain JSON dictionaries, use ``tests.support.objects``.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Node, Service

@@ -5,8 +5,6 @@ destination that clients connect to, such as a cluster IP and port, to the Servi
 endpoints behind it. ``NodePeers`` tracks the other nodes and the endpoints on them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

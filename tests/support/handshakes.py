@@ -6,8 +6,6 @@ It prints a JSON object that maps subdirectory names to error messages, with "" 
 The script needs no third-party packages, so tests can run it under other Python interpreters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

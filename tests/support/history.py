@@ -1,7 +1,5 @@
 """The earlier commits whose stored formats the current code must keep opening."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Paths to kube-proxy's rule dumps, and to the manifests that produced them."""
 
-from __future__ import annotations
-
 from tests.support.paths import DATA
 
 KUBE_PROXY_DUMPS = DATA / "kube-proxy"

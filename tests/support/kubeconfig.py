@@ -1,7 +1,5 @@
 """Build minimal kubeconfigs for tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

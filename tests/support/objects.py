@@ -1,7 +1,5 @@
 """Build Kubernetes objects as plain dictionaries, as an API server stores them."""
 
-from __future__ import annotations
-
 import copy
 import ipaddress
 from typing import TYPE_CHECKING, Any

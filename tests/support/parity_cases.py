@@ -5,8 +5,6 @@ A *case* is a dict with a proxy configuration (``config``), a cluster state (``s
 kube-proxy or written by hand.
 """
 
-from __future__ import annotations
-
 import difflib
 import gzip
 import json

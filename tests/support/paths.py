@@ -1,7 +1,5 @@
 """Absolute paths of the repository directories that tests use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]

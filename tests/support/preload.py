@@ -1,7 +1,5 @@
 """Build the libraries that tests inject into a process with LD_PRELOAD."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import TYPE_CHECKING
 

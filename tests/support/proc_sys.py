@@ -1,7 +1,5 @@
 """A temporary directory that stands in for /proc/sys."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.linux import sysctl

@@ -3,8 +3,6 @@
 ``hack/setup.sh`` installs them: Debian packages system-wide, and conda-forge ones in ``.tools``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import TYPE_CHECKING

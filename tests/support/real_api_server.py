@@ -1,7 +1,5 @@
 """Run a real kube-apiserver and etcd in a network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

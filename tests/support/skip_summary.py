@@ -4,8 +4,6 @@ Reasons of the form ``needs WHAT: REMEDY`` are grouped by remedy. For example, "
 and "needs kubectl: run X" become the single line "2 without helm, kubectl: run X".
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """List this process's threads, for tests that check which threads the agent starts or stops."""
 
-from __future__ import annotations
-
 import threading
 
 #: The name of the threads that serve the fake API server's connections.

@@ -4,8 +4,6 @@
 ``original_value`` or ``user_environment``.
 """
 
-from __future__ import annotations
-
 import os
 from fnmatch import fnmatchcase
 

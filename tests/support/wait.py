@@ -1,7 +1,5 @@
 """Wait for a condition, or check that it stays true."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Tests for parsing IPs and CIDRs as leniently as Kubernetes does, into one canonical form."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

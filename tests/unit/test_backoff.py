@@ -1,7 +1,5 @@
 """Tests for the exponential backoff between retries."""
 
-from __future__ import annotations
-
 from agent.backoff import backoff_delay
 
 

@@ -1,7 +1,5 @@
 """Tests for the log formats and levels, and that logging never raises an exception."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -3,8 +3,6 @@
 Also checks that mode-independent code doesn't hardcode the name of a mode.
 """
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -3,8 +3,6 @@
 TCP connections are closed without sending data. UDP endpoints get an empty datagram or a DNS query.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from typing import TYPE_CHECKING
@@ -39,7 +37,7 @@ def connect(target: ConnectTarget, name: str = "") -> Connection:
             _send_empty_datagram(ip, port)
     except ConnectionRefusedError:
         result = ConnectResult.REFUSED
-    except (TimeoutError, PermissionError):  # the latter if the node's firewall drops a datagram
+    except TimeoutError, PermissionError:  # the latter if the node's firewall drops a datagram
         result = ConnectResult.NO_ANSWER
     except OSError:
         result = ConnectResult.UNREACHABLE

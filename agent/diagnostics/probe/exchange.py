@@ -1,7 +1,5 @@
 """Send probes, and sort the trace events that follow into one journey for each packet."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple

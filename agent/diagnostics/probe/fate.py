@@ -6,8 +6,6 @@ stopped it, which the program that owns the rule prints for us. If that rule let
 vanished between two hooks, and a route lookup may say why.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import itertools

@@ -5,8 +5,6 @@ Before it, ``follow`` combines what the nodes saw of each probe into one result.
 ``summary`` and ``success`` word the first line.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from typing import TYPE_CHECKING

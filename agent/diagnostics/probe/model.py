@@ -1,7 +1,5 @@
 """Probes, plain connections and their results. The kubectl plugin uses these types too."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 The formats are defined in RFC 768 (UDP), 791 (IPv4), 8200 (IPv6) and 9293 (TCP).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from ipaddress import ip_address

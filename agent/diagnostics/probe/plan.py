@@ -5,11 +5,9 @@ Each *cell* gets one probe. The package's docstring gives the reasons for this p
 ``judge.py`` decides what the results mean.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK, Origin, Path, Probe, Source
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.target import ConnectTarget, Destination
 
-T = TypeVar("T")
 
 #: The pause before the second round, which gives the agents time to apply a change.
 REPEAT_DELAY_SECONDS = 2.0
@@ -115,7 +112,7 @@ def repeat_delay(min_sync_period: float) -> float:
     return REPEAT_DELAY_SECONDS + min(max(min_sync_period, 0), _MAX_SYNC_PERIOD_SECONDS)
 
 
-def take_in_turn(groups: Iterable[Iterable[T]], limit: int) -> list[T]:
+def take_in_turn[T](groups: Iterable[Iterable[T]], limit: int) -> list[T]:
     """Return a limited number of distinct items, taking one from each group in turn.
 
     For example, ``[[a, b], [c, d]]`` with a limit of 3 gives ``[a, c, b]``.

@@ -1,7 +1,5 @@
 """Send a run's probes from this node, listen for those of other nodes, and report their fates."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math
@@ -88,7 +86,7 @@ class _Prober:
         wait = delay or (_HEAD_START_SECONDS if batch.has_listeners else 0)
         send_time = time.monotonic() + wait
         ports = secrets.SystemRandom().sample(_SOURCE_PORTS, len(batch.probes))
-        prepared = list(filter(None, map(self._prepare, batch.probes, ports)))
+        prepared = list(filter(None, map(self._prepare, batch.probes, ports, strict=True)))
         # A tunnel's outer packets are usually IPv4, whatever it carries.
         probed = (probe.path.destination.family for probe in batch.probes)
         families = {Family.V4, *(Family if batch.listen else probed)}

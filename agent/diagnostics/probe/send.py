@@ -6,8 +6,6 @@ filter redirects it to the ingress of the interface that the client's packets ar
 All functions raise KernelError if the kernel refuses, for example without CAP_NET_RAW.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -8,8 +8,6 @@ an NFQUEUE, such as kindnet's. Its rules are the same for every run, and only ac
 are listed in its sets. Those elements expire, so a run that is killed leaves nothing in effect.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, NamedTuple
 

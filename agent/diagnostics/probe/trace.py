@@ -7,8 +7,6 @@ One socket receives both, so the events arrive in the order in which they happen
 The message formats are defined in ``linux/netfilter/nf_tables.h`` and ``nfnetlink_log.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import select

@@ -1,7 +1,5 @@
 """What a reader finds in the rules: each Service port's endpoints, and their packet counters."""
 
-from __future__ import annotations
-
 import operator
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -47,7 +45,11 @@ class ChainCounters(msgspec.Struct, frozen=True):
     def tested(self) -> tuple[int, ...]:
         """The counts that the chi-square test uses: the load-balanced ones, less ``untested``."""
         selected = self.total[: len(self.endpoints)]
-        return tuple(map(operator.sub, selected, self.untested)) if self.untested else selected
+        return (
+            tuple(map(operator.sub, selected, self.untested, strict=False))
+            if self.untested
+            else selected
+        )
 
     def after(self, before: ChainCounters | None) -> ChainCounters:
         """Return a copy with ``new`` and ``total`` computed relative to the previous reading.
@@ -58,11 +60,11 @@ class ChainCounters(msgspec.Struct, frozen=True):
             return self._elements_after(before)
         if before is None or before.endpoints != self.endpoints:
             return msgspec.structs.replace(self, new=self.counters, total=self.counters)
-        new = tuple(map(operator.sub, self.counters, before.counters))
+        new = tuple(map(operator.sub, self.counters, before.counters, strict=False))
         if min(new) < 0:
             new = self.counters
         return msgspec.structs.replace(
-            self, new=new, total=tuple(map(operator.add, before.total, new))
+            self, new=new, total=tuple(map(operator.add, before.total, new, strict=False))
         )
 
     def _elements_after(self, before: ChainCounters | None) -> ChainCounters:

@@ -5,8 +5,6 @@ the port's chains. Only a connection's first packet traverses the nat table, so 
 there count connections.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from fractions import Fraction

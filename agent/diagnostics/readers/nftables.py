@@ -4,14 +4,12 @@ Connections are counted by the slots of the endpoint maps or, if a Service port 
 chain* with one rule per endpoint, by those rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re
 from collections import Counter, defaultdict
 from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -40,7 +38,6 @@ if TYPE_CHECKING:
     from agent.linux.subprocess_runner import Runner
     from agent.proxy.state.model import Algorithm
 
-T = TypeVar("T")
 
 #: How often to read an excerpt that has gaps before believing them.
 _ATTEMPTS = 3
@@ -282,7 +279,7 @@ class NftablesReader:
         options = ["--terse"] if terse else []
         return Table(NftRunner(self._runner).output(*options, "list", *what))
 
-    def _from_excerpt(self, family: Family, read: Callable[[Table], T]) -> T:
+    def _from_excerpt[T](self, family: Family, read: Callable[[Table], T]) -> T:
         """Call ``read``, and start over if a sync may have changed the table in the meantime."""
         if not _is_active(family):
             return read(Table(""))

@@ -6,8 +6,6 @@ over if anyone commits in the meantime. These requests only cost as much as what
 Failed requests raise KernelError. The attributes are defined in ``linux/netfilter/nf_tables.h``.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import TYPE_CHECKING

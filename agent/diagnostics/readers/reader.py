@@ -15,8 +15,6 @@ A reader's ``where`` is ``iptables-nft``, ``iptables-legacy`` or ``nftables``. I
 They raise KernelError if the rules can't be read.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.programmed import Absence

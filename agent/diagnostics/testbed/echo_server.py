@@ -8,8 +8,6 @@ The server prints ``ready`` once it is listening, and exits when stdin is closed
 the standard library, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import functools

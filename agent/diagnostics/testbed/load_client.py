@@ -11,8 +11,6 @@ that have moved to a different endpoint.
 The client has no third-party imports, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

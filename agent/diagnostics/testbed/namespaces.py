@@ -5,8 +5,6 @@ after a process that was killed. ``NamespaceError`` is raised if a namespace can
 entered, or if a process in it fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -17,7 +15,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 from pyroute2 import netns
@@ -27,8 +25,6 @@ from agent.linux.subprocess_runner import PYTHON_MODULE, python_environment
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 RUN_DIR = Path("/run/netns")
 _OWNED_NAME_PATTERN = re.compile(r"onenth-(?P<pid>[0-9]+)-.+")
@@ -56,7 +52,7 @@ class Namespace:
             )
         return cls(name)
 
-    def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function inside the namespace, on a temporary thread, and return its result.
 
         Any sockets and child processes that the function creates stay in the namespace.

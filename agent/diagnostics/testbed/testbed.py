@@ -18,8 +18,6 @@ removes everything, even after an exception, Ctrl-C, SIGTERM or SIGHUP. If the p
 outright, the next testbed cleans up after it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import signal
@@ -165,8 +163,13 @@ class Testbed(contextlib.ExitStack):
         if self._remote_count:
             remote_node = self._make_node("node-2", REMOTE_NODE_IPS, _REMOTE_GATEWAYS)
             self.remote_node = remote_node
-            _ip(remote_node, *map("route add {} via {}".format, _NODE_CIDRS, NODE_IPS))
-            _ip(self.node, *map("route add {} via {}".format, _REMOTE_NODE_CIDRS, REMOTE_NODE_IPS))
+            _ip(remote_node, *map("route add {} via {}".format, _NODE_CIDRS, NODE_IPS, strict=True))
+            _ip(
+                self.node,
+                *map(
+                    "route add {} via {}".format, _REMOTE_NODE_CIDRS, REMOTE_NODE_IPS, strict=True
+                ),
+            )
             self.remote_pods = self._make_pods(
                 label="remote",
                 node=remote_node,
@@ -253,7 +256,7 @@ def _veth_commands(bridge: str, name: str, peer: Namespace) -> list[str]:
 
 
 def _address_commands(device: str, ips: Pair, prefixes: tuple[int, int]) -> list[str]:
-    v4, v6 = map("address add {}/{} dev {}".format, ips, prefixes, (device, device))
+    v4, v6 = map("address add {}/{} dev {}".format, ips, prefixes, (device, device), strict=True)
     return [v4, f"{v6} nodad"]
 
 

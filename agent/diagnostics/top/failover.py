@@ -3,8 +3,6 @@
 A missing table or set counts as empty. A failed netlink request raises KernelError.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover import sets

@@ -7,8 +7,6 @@ The failover table tells us which endpoints have refused connections, and which 
 agent tells us which Services fail their clients.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import time

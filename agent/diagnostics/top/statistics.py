@@ -13,8 +13,6 @@ element doesn't reset the other counters, so older endpoints would appear to be 
 that bias, the chi-square test starts over whenever the set of endpoints changes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple

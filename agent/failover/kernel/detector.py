@@ -5,8 +5,6 @@ in the failover table record such endpoints in a set. This thread polls that set
 endpoints' nodes. It then tells the main loop which nodes to eject.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import queue

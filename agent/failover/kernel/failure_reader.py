@@ -3,8 +3,7 @@
 Section 9 of ``table.nft`` does the counting. Its sets are empty while all Services work.
 """
 
-from __future__ import annotations
-
+import itertools
 import socket
 import time
 from collections import Counter
@@ -21,7 +20,6 @@ from agent.proxy.state.failures import Failure, InvalidFlow, Reason, latest_flow
 from agent.proxy.state.model import FAILOVER_TABLE
 from agent.proxy.sync.events import FailuresCounted
 from agent.report.agent_status import rfc3339
-from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -97,7 +95,8 @@ class FailureReader(Worker):
 
     def _submit_gradually(self, counts: Counter[Failure], invalid: Sequence[InvalidFlow]) -> None:
         """Submit the worst first, since there may not be room to name all of the Services."""
-        for batch in list(batched(counts.most_common(), _FAILURES_PER_EVENT)) or [[]]:
+        batches = itertools.batched(counts.most_common(), _FAILURES_PER_EVENT, strict=False)
+        for batch in list(batches) or [()]:
             self._submit(FailuresCounted(self._family, dict(batch), invalid))
             self.sleep_unless_stopped(_EVENT_INTERVAL_SECONDS)
 

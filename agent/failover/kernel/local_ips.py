@@ -3,8 +3,6 @@
 The addresses can change at any time, as when keepalived moves a virtual IP to this node.
 """
 
-from __future__ import annotations
-
 from agent import logs
 from agent.addresses import can_be_endpoint
 from agent.errors import KernelError

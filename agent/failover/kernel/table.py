@@ -4,8 +4,6 @@
 KernelError if a netlink request fails, and treats a missing set as empty.
 """
 
-from __future__ import annotations
-
 import time
 from importlib import resources
 from itertools import islice

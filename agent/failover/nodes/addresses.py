@@ -5,8 +5,6 @@ kubelet can report the address of docker0, and a virtual IP moves to another mac
 its holder dies.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

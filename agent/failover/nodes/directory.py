@@ -14,8 +14,6 @@ the API server, each round allows only a few *wasted* lookups, which leave the c
 Tables: https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -4,8 +4,6 @@ The main thread updates the index. Other threads can read the index without a lo
 query reads a dictionary atomically and returns an immutable value or a copy.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A peer is probed at an *identifying* address: one that no other Node or local in
 a reply proves that the peer itself is alive (see ``agent.failover.nodes.addresses``).
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Protocol
 

@@ -4,8 +4,6 @@ If all clients of a dead node are idle, the first sign of its death is that Kube
 endpoints. The agent must then still be able to probe the node and find its connections.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Building blocks for generating nftables chains and rule comments in nft(8) syntax."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ nft doesn't print a rule the way it was written: ``0x4000`` becomes ``0x00004000
 becomes ``1h``, and a single-element set loses its braces. ``canonical`` removes these differences.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import TYPE_CHECKING
@@ -52,7 +50,7 @@ def canonical(rule: str) -> str:
 
 def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
     """Return whether two lists of rules have the same meaning, in the same order."""
-    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
+    return len(written) == len(printed) and all(map(_is_same_rule, written, printed, strict=True))
 
 
 def _is_same_rule(written: str, printed: str) -> bool:

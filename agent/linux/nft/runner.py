@@ -1,7 +1,5 @@
 """Run the ``nft`` binary, and turn its failures into errors that explain the cause."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ kube-proxy's again.
 Functions that query the kernel raise KernelError on failure.
 """
 
-from __future__ import annotations
-
 from agent import logs
 from agent.addresses import Family
 from agent.linux.nftables_netlink import chain_names, has_table

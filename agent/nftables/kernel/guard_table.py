@@ -9,8 +9,6 @@ deleted with the sysctl still on. Like KUBE-FIREWALL in iptables mode, the guard
 long as the sysctl is on.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.linux.nft.runner import NftRunner

@@ -3,8 +3,6 @@
 Writes and full listings use the ``nft`` binary. Simpler queries use netlink directly.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import platform
 import sys

@@ -23,8 +23,6 @@ at ``FIRST_LOCAL_SLOT``. One destination can need both ranges, because ``externa
 Local`` applies to external clients but not to this node and its pods.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import zlib

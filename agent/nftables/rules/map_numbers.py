@@ -8,8 +8,6 @@ Choosing the map by hashing the port's name would let a tenant craft names that 
 Instead, a port is assigned to any map that isn't full, and stays there.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 

@@ -14,8 +14,6 @@ A Service port gets its *own chains* instead, with a rule per endpoint, if it ha
 A Service with ``loadBalancerSourceRanges`` also gets a chain that drops all other sources.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -18,8 +18,6 @@ and the seeds are computed. Nodes still disagree if they have different endpoint
 traffic policy or topology hints, or while some of them run in iptables mode.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ Objects that several Services may need, such as common chains, are called *share
 reference counted, and deleted along with their last user.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

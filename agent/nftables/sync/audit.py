@@ -6,8 +6,6 @@ and elements. Only ``onenth verify`` compares their content, because that takes 
 which is slow and starts over after every commit.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.linux.nft.listing import Listing, equal

@@ -1,7 +1,5 @@
 """The kernel operations that the nftables syncer needs, as a protocol to keep it free of I/O."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:

@@ -17,8 +17,6 @@ last rule, so that it always selects some endpoint. Until it is complete, client
 affinity or by a hash of their IP may be sent to a different endpoint.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ If that is too large or too slow, the update is split into steps (see ``steps.py
 table would then interrupt traffic, so a full sync lists the table and writes only the difference.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ Each error overrides the ``ApiError`` attributes that tell the list/watch loop h
 - ``is_denied``: retries will fail until the credentials, permissions or certificates change.
 """
 
-from __future__ import annotations
-
 import http.client
 from http import HTTPStatus
 

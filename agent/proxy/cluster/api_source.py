@@ -32,8 +32,6 @@ When listing all objects of a kind, we omit ``resourceVersion`` to get a consist
 (KEP-2340). That also takes etcd 3.5.13 or later.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

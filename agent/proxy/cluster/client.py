@@ -12,8 +12,6 @@ Importing the official client costs about 20 MB and half a second of CPU time, s
 only when you are about to connect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -160,7 +158,7 @@ class Client:
         port = url.port or (443 if url.scheme == "https" else 80)
         try:
             results = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             # No need to log this. Without a proxy, API requests will report the same DNS error.
             # With a proxy, requests are unaffected, because the proxy resolves the name.
             return frozenset()
@@ -433,7 +431,7 @@ def _status_error(response: BaseHTTPResponse) -> StatusError:
     try:
         status = msgspec.json.decode(body, type=dict[str, Any])
         message = str(status.get("message") or status.get("reason"))
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         message = repr(body[:200])
     retry_after = response.headers.get("Retry-After", "")
     seconds = min(float(retry_after), _MAX_RETRY_AFTER_SECONDS) if retry_after.isdecimal() else 0.0

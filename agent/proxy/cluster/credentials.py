@@ -10,8 +10,6 @@ verifying the provider's certificate. In addition:
   in temporary files.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -2,27 +2,24 @@
 
 kube-apiserver accepts 10,000 levels of nesting in ``metadata.managedFields`` from anyone who can
 write the object. Python's JSON decoders recurse even into fields that they skip, and so raise
-RecursionError. Since Python 3.12, the limit for C code can't be raised.
+RecursionError. The limit for C code depends on the size of the thread's stack.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import msgspec
 
-T = TypeVar("T")
 
 #: Nesting levels to keep. The deepest field that onenth reads is at level 8 of a list response.
 _MAX_DEPTH = 32
 _TOKEN = re.compile(rb'"[^"]*"|(?P<open>[\[{])|(?P<close>[\]}])')
 
 
-def decode_json(decode: Callable[[bytes], T], text: bytes | bytearray | msgspec.Raw) -> T:
+def decode_json[T](decode: Callable[[bytes], T], text: bytes | bytearray | msgspec.Raw) -> T:
     """Return ``decode(text)``. On RecursionError, retry with deeply nested values set to null.
 
     Raises:

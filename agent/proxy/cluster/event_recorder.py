@@ -7,8 +7,6 @@ until it expires, by default after an hour.
 Fields: https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import threading

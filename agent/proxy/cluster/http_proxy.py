@@ -5,8 +5,6 @@ they mean the same to onenth as to kubectl. Matching a host against ``NO_PROXY``
 official ``kubernetes`` client.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit

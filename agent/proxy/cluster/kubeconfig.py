@@ -9,8 +9,6 @@ Everything here raises ValueError if a kubeconfig is invalid.
 https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

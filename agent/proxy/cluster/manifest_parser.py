@@ -1,7 +1,5 @@
 """Parse a YAML or JSON manifest into Kubernetes objects, following kubectl's conventions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import TYPE_CHECKING, Any

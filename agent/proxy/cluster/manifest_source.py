@@ -12,8 +12,6 @@ Reading a half-written file would make Services disappear. There are two safegua
 The public functions raise ``ManifestError`` if a path doesn't exist or can't be read.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

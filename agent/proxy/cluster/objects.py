@@ -8,8 +8,6 @@ Field meanings: https://kubernetes.io/docs/reference/kubernetes-api/ (Service v1
 EndpointSlice discovery.k8s.io/v1, Node v1, ServiceCIDR networking.k8s.io/v1).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated, Any
 

@@ -8,8 +8,6 @@ Sending a ``ListReplaced`` may block until the consumer catches up. This keeps l
 piling up in memory.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

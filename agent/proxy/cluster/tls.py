@@ -3,7 +3,7 @@
 kubectl and kube-proxy verify certificates with Go's crypto/x509. Python's defaults are stricter, so
 we relax three checks to match Go:
 
-- Key identifier and key usage extensions are optional. Python 3.13 requires them
+- Key identifier and key usage extensions are optional. Python requires them
   (``VERIFY_X509_STRICT``), but the certificates of older EKS and MicroK8s clusters have none.
 - An intermediate CA in the CA bundle is trusted even if its own issuer is unknown.
 - An invalid certificate in the CA bundle is skipped, rather than invalidating the whole bundle.
@@ -13,8 +13,6 @@ the cause and the fix. Overriding its checks with ``ctypes`` would be too risky 
 
 This module imports only the standard library, so that tests can run it on every installed Python.
 """
-
-from __future__ import annotations
 
 import contextlib
 import re

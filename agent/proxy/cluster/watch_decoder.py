@@ -5,9 +5,7 @@ raise ``MalformedResponseError`` if the response itself is bad: for example, a l
 truncated or has no resourceVersion, or a line that isn't a watch event.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,7 +17,6 @@ from agent.proxy.cluster.source import Deleted, Event, ObjectRejected, Upserted
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-T = TypeVar("T")
 
 #: Maximum size of a watch event. This is well above etcd's default limit of 1.5 MiB per object.
 _MAX_LINE_BYTES = 16 << 20
@@ -191,7 +188,7 @@ def _event(kind: Kind, line: _WatchLine) -> Event:
     return Deleted(kind, key_of(obj)) if deleted else Upserted(kind, obj)
 
 
-def _decode(decoder: msgspec.json.Decoder[T], raw: bytes | bytearray | msgspec.Raw) -> T:
+def _decode[T](decoder: msgspec.json.Decoder[T], raw: bytes | bytearray | msgspec.Raw) -> T:
     try:
         return decode_json(decoder.decode, raw)
     except ValueError as error:

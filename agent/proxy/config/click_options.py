@@ -3,8 +3,6 @@
 click then takes care of flags, environment variables and defaults.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import os

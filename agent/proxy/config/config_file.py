@@ -4,8 +4,6 @@ onenth's own format is strict: unknown keys, duplicate keys and extra YAML docum
 a KubeProxyConfiguration they are only reported, because kube-proxy tolerates them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 

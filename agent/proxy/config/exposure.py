@@ -9,8 +9,6 @@ nothing for clients.
 Both are modified in place.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Group the settings by topic in the ``--help`` of commands that list many of them."""
 
-from __future__ import annotations
-
 import click
 
 from agent.proxy.config.click_options import Setting

@@ -5,8 +5,6 @@ translation only replaces defaults, so an onenth setting that the user set expli
 value.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click

@@ -4,8 +4,6 @@ Declaring them lets onenth accept any kube-proxy 1.34 command line, as well as o
 distributions still pass. A test checks them against ``kube-proxy --help``.
 """
 
-from __future__ import annotations
-
 import pathlib
 from typing import Any
 

@@ -10,8 +10,6 @@ iptables mode as the fallback for nodes that don't support nftables.
 Loading an invalid configuration raises ``click.UsageError``.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

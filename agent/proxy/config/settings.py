@@ -9,8 +9,6 @@ Durations are in seconds. IPs and CIDRs are normalized strings. An empty string 
 set".
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 from dataclasses import dataclass

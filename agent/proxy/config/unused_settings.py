@@ -1,7 +1,5 @@
 """Find values that are valid on their own but have no effect because of another setting."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from agent.addresses import Family, parse_cidr, parse_ip, prefix_length

@@ -4,13 +4,11 @@ Every value arrives as a string, whether it comes from a flag, an environment va
 configuration file. Parsing normalizes it, so that ``60s`` and ``1m``, for example, compare equal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import urllib.parse
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,7 +18,6 @@ from agent.text import without_userinfo
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_T = TypeVar("_T")
 _LABEL = r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
 _NODE_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")
 _HOST_PORT = re.compile(r"\[(?P<v6>[^]]*)\](?::(?P<port6>\d+))?|(?P<v4>[^:]*)(?::(?P<port>\d+))?")
@@ -232,7 +229,7 @@ def _split_commas(text: str) -> list[str]:
     return [word.strip() for word in text.split(",") if word.strip()]
 
 
-def _parse(parse: Callable[[str], _T | None], text: str, expected: str) -> _T:
+def _parse[T](parse: Callable[[str], T | None], text: str, expected: str) -> T:
     value = parse(text)
     if value is None:
         raise ValueError(f"{text!r} is not {expected}")

@@ -4,8 +4,6 @@ Only the old rules show that the flows to such an address were a Service's. Thos
 of the agent's previous run, of another proxy mode, or of kube-proxy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent import logs

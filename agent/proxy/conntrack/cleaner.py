@@ -9,8 +9,7 @@ Established TCP and SCTP connections are left alone, because they end by themsel
 don't, and have their own module, ``udp_cleaner``.
 """
 
-from __future__ import annotations
-
+import itertools
 import threading
 import time
 from abc import abstractmethod
@@ -22,7 +21,6 @@ from agent.errors import KernelError
 from agent.linux import conntrack
 from agent.linux.worker import Worker, retry_seconds
 from agent.proxy.sync.events import DestinationsChanged
-from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -123,7 +121,7 @@ class Cleaner(Worker):
     @abstractmethod
     def _stale(
         self, family: Family, current: Destinations, events: Sequence[DestinationsChanged], /
-    ) -> Iterator[list[ConntrackEntry]]:
+    ) -> Iterator[Sequence[ConntrackEntry]]:
         """Yield the stale entries in batches. ``events`` are those that called for the scan."""
 
 
@@ -145,14 +143,16 @@ class UntranslatedCleaner(Cleaner):
 
     def _stale(
         self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
-    ) -> Iterator[list[ConntrackEntry]]:
+    ) -> Iterator[Sequence[ConntrackEntry]]:
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at(entry.protocol, entry.destination)
             # An external IP can also be its own endpoint, which needs no translation.
             return destination is not None and not destination.serves(entry.endpoint)
 
         entries = conntrack.unanswered_without_dnat(family) if current.services() else ()
-        return batched(filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH)
+        return itertools.batched(
+            filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH, strict=False
+        )
 
 
 class UnansweredCleaner(Cleaner):
@@ -186,13 +186,13 @@ class UnansweredCleaner(Cleaner):
 
     def _stale(
         self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
-    ) -> Iterator[list[ConntrackEntry]]:
+    ) -> Iterator[Sequence[ConntrackEntry]]:
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at("tcp", entry.destination)
             return destination is not None and not destination.selects(entry.endpoint)
 
         entries = filter(is_stale, conntrack.dnat_entries(family, "tcp", replied=False))
-        for waiting in batched(entries, _MAX_WAITING):
+        for waiting in itertools.batched(entries, _MAX_WAITING, strict=False):
             if not self.sleep_unless_stopped(_GRACE_SECONDS):
                 return
             with_data = self._fast_open(family)
@@ -201,7 +201,7 @@ class UnansweredCleaner(Cleaner):
                 for entry in waiting
                 if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
             )
-            for batch in batched(without_data, _BATCH_SIZE):
+            for batch in itertools.batched(without_data, _BATCH_SIZE, strict=False):
                 yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
 
 

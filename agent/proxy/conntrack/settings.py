@@ -1,7 +1,5 @@
 """Turn the ``conntrack`` settings into sysctls: the size of the table, and its timeouts."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -6,9 +6,8 @@ kube-proxy 1.36 keeps the flows to a Service that has no endpoints or was delete
 node port's flows by their port alone, whereas we also require one of the node's addresses.
 """
 
-from __future__ import annotations
-
 import ipaddress
+import itertools
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
@@ -17,7 +16,6 @@ from agent.linux import conntrack
 from agent.proxy.conntrack.cleaner import Cleaner, with_protocol
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import NodeConfigChanged
-from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -66,7 +64,7 @@ class UdpCleaner(Cleaner):
 
     def _stale(
         self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
-    ) -> Iterator[list[ConntrackEntry]]:
+    ) -> Iterator[Sequence[ConntrackEntry]]:
         changes = [change for event in events for change in event.changes]
         abandoned = [event.abandoned for event in events if event.abandoned]
         former_at: dict[SocketAddress, list[PortEndpoints]] = defaultdict(list)
@@ -106,7 +104,9 @@ class UdpCleaner(Cleaner):
             flows = conntrack.connections(family, "udp")
         else:
             flows = self._affected_flows(family, changes)
-        yield from batched(filter(is_stale, flows), conntrack.DELETIONS_PER_BATCH)
+        yield from itertools.batched(
+            filter(is_stale, flows), conntrack.DELETIONS_PER_BATCH, strict=False
+        )
 
     def _affected_flows(
         self, family: Family, changes: Sequence[DestinationChange]

@@ -1,7 +1,5 @@
 """The iptables implementation of ``InstalledRules``, which documents each method's contract."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@
 backend's binary.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from typing import TYPE_CHECKING

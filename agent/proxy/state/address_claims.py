@@ -11,8 +11,6 @@ node's IPs. For example, on a node with the IP 10.0.0.1, node port 30080 compete
 that uses port 30080 on the external IP 10.0.0.1. We call ``node`` and 10.0.0.1 *aliases*.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Choose a Service's load-balancing algorithm from its annotation or the configured default."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM

@@ -1,7 +1,5 @@
 """Follow the changes to a store."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ The main thread updates the index after the kernel has accepted the rules. Other
 without a lock, because the values are immutable and each dictionary access is atomic.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple

@@ -9,8 +9,6 @@ The *failover level* says how much the agent does about failing endpoints. In in
 levels are ``NONE``, ``RETRY``, ``EJECT`` and ``FULL``. Ejection requires at least ``EJECT``.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING, NamedTuple
 

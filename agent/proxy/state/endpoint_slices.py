@@ -4,8 +4,6 @@ While an endpoint moves between slices, its address can appear more than once wi
 conditions. We keep the most usable entry, whereas in kube-proxy the result depends on their order.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import heapq

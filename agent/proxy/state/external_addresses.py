@@ -5,8 +5,6 @@ accept only the clients in the ranges that could be applied, even if that leaves
 for the older annotation, which Kubernetes' cloud providers read if the field is empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """The ways in which connections to a Service fail, as counted by failover's table."""
 
-from __future__ import annotations
-
 import enum
 import heapq
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Load balancers poll these ports to find the nodes that have a ready endpoint. En
 only serving while they terminate don't count, because traffic must stop before they exit.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ are in the range 1-65535, and Service and port names are DNS labels. They can th
 into a rule without the risk of injecting an option or an extra line.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

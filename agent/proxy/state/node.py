@@ -3,8 +3,6 @@
 A ``NodeConfig`` holds what rule generation needs to know about the node, for one IP family.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import TYPE_CHECKING
 

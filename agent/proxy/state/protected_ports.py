@@ -8,8 +8,6 @@ Some clusters reach the API server *through* a Service, and would be cut off wit
 a Service keeps the address; see ``ProtectedPorts._fronts_api_server``.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The kernel's round-robin counter resets whenever its rule is rewritten. With a f
 the same endpoint would get the first connection on every node and after every rewrite.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 

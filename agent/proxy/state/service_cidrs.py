@@ -4,8 +4,6 @@ ServiceCIDR objects are untrusted input. A CIDR is ignored if it is very large o
 pod network, because dropping packets to it could cut the node off.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import TYPE_CHECKING
 

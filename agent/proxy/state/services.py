@@ -5,8 +5,6 @@ An invalid part, such as a malformed IP or an unknown protocol, is skipped and r
 size limits in ``agent.proxy.state.limits``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING

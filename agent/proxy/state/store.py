@@ -11,11 +11,9 @@ Several Services can *claim* the same IP, protocol and port, for example with ``
 ``agent.proxy.state.address_claims`` decides which of them serves it.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, OrderedDict
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -44,7 +42,6 @@ if TYPE_CHECKING:
     from agent.proxy.cluster.objects import EndpointSlice, Object, Service
     from agent.proxy.state.model import Endpoint
 
-T = TypeVar("T", bound="Object")
 
 FamilyPorts = dict[Family, tuple[ServicePort, ...]]
 #: Maps each object to all of its current problems. An empty tuple means it is valid or deleted.
@@ -231,7 +228,7 @@ class Store:
         """Delete a slice or a Service, depending on ``kind``."""
         return self.delete_slice(key) if kind is Kind.SLICE else self.delete_service(key)
 
-    def replace(
+    def replace[T: Object](
         self, kind: Kind, objects: Collection[T], put: Callable[[T], StoreChange]
     ) -> list[StoreChange]:
         """Store each of ``objects`` with ``put``, and delete all other objects of their kind.

@@ -4,8 +4,6 @@ The choice depends on endpoint conditions and traffic policies (KEP-1669, KEP-16
 and on the EndpointSlices' topology hints for zones (KEP-2433) and nodes (KEP-3015).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING
 

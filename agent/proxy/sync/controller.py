@@ -8,8 +8,6 @@ Syncing earlier would delete valid rules left by the previous process. It could 
 rules, because they depend on this Node's IPs, pod CIDRs and zone.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass

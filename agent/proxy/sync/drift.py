@@ -12,8 +12,6 @@ look for it. Both see only what is in the kernel now, so one that fails or is sk
 The sync that reverts drift is called a *repair*.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec

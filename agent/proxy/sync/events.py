@@ -4,8 +4,6 @@ Logging, metrics, health checks, conntrack cleanup and failover all observe them
 in ``agent.daemon.components``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, Protocol

@@ -3,8 +3,6 @@
 Each IP family has its own schedule, so backing off after a failure in one doesn't delay the other.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

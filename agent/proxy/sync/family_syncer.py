@@ -8,8 +8,6 @@ one after a failure, after a change to the node's configuration, and after any d
 can't repair in place.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet

@@ -3,8 +3,6 @@
 They come from the settings, the Node object, the ServiceCIDRs and the kernel.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

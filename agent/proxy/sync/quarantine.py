@@ -4,10 +4,8 @@ One bad rule fails a whole transaction. ``rejected_items`` finds the Services re
 bisection. They are then *quarantined*: left without rules until they change or a backoff expires.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,7 +19,6 @@ if TYPE_CHECKING:
 
     from agent.proxy.cluster.objects import Key
 
-T = TypeVar("T")
 
 #: The backoff doubles with each rejection, within these bounds.
 INITIAL_BACKOFF_SECONDS = 30.0
@@ -88,7 +85,7 @@ class Quarantine:
         return min((entry.until for entry in self.entries.values()), default=math.inf)
 
 
-def rejected_items(
+def rejected_items[T](
     items: Sequence[T], attempt: Callable[[Sequence[T]], None], context: Sequence[T] = ()
 ) -> dict[T, RestoreError]:
     """Bisect for the items that make ``attempt`` fail, and map each one to its error.

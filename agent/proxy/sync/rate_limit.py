@@ -1,7 +1,5 @@
 """A non-blocking token bucket rate limiter."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -13,8 +13,6 @@ Services may be down until a repair or the retry of a failed sync has run, so bo
 schedule, and wait only for ``RecoveryBackoff``.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import TYPE_CHECKING

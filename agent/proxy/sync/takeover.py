@@ -8,8 +8,6 @@ If leftovers reappear, a second proxy must be running. onenth then reports a con
 them alone, because the other proxy would only recreate them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 

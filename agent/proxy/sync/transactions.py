@@ -9,10 +9,8 @@ Each mode describes its update as a series of *steps*, in an order that keeps tr
 between any two of them. A transaction consists of one or more whole steps.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.text import batched_by_length
@@ -22,13 +20,12 @@ if TYPE_CHECKING:
 
     from agent.proxy.cluster.objects import Key
 
-T = TypeVar("T")
 
 #: The errors that a smaller transaction may avoid, each with the length that should always be safe.
 SAFE_CHARS = {RestoreErrorKind.TOO_LARGE: 4096, RestoreErrorKind.TOO_SLOW: 250_000}
 
 
-class Step(NamedTuple, Generic[T]):
+class Step[T](NamedTuple):
     """Changes that belong in the same transaction.
 
     Attributes:
@@ -59,7 +56,7 @@ class TransactionWriter:
         self._batch_characters = math.inf  # the limit that failures have imposed
         self._step_characters = math.inf  # longer steps are replaced with their parts
 
-    def write(self, steps: Iterable[Step[T]], commit: Callable[[list[T]], None]) -> None:
+    def write[T](self, steps: Iterable[Step[T]], commit: Callable[[list[T]], None]) -> None:
         """Pass the updates of ``steps`` to ``commit`` in order, one transaction at a time.
 
         Raises:
@@ -85,7 +82,7 @@ class TransactionWriter:
         suspects, self._suspects = self._suspects, set()
         return suspects
 
-    def batches(self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
+    def batches[T](self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
         """Group steps, in order, up to the current limit. A longer step gets its own batch."""
         return batched_by_length(
             steps,
@@ -98,14 +95,14 @@ class TransactionWriter:
         if self.error and self._batch_characters < SAFE_CHARS[self.error.kind]:
             self._batch_characters = self._step_characters = math.inf
 
-    def _split(self, steps: Iterable[Step[T]]) -> Iterator[Step[T]]:
+    def _split[T](self, steps: Iterable[Step[T]]) -> Iterator[Step[T]]:
         for step in steps:
             if step.parts is not None and step.characters > self._step_characters:
                 yield from self._split(step.parts)
             else:
                 yield step
 
-    def _shrink(self, batch: Sequence[Step[T]], error: RestoreError) -> None:
+    def _shrink[T](self, batch: Sequence[Step[T]], error: RestoreError) -> None:
         half = sum(step.characters for step in batch) // 2
         self._batch_characters = min(self._batch_characters, half)
         if error.kind is RestoreErrorKind.TOO_SLOW:  # each further timeout would cost minutes
@@ -115,7 +112,7 @@ class TransactionWriter:
         self.error = error
 
 
-def _suspects(batch: Sequence[Step[T]], kind: RestoreErrorKind) -> set[Key]:
+def _suspects[T](batch: Sequence[Step[T]], kind: RestoreErrorKind) -> set[Key]:
     """Return the Services that may have caused a transaction to fail.
 
     Any of its Services may have a rule that the kernel rejects. A Service is only to blame for the

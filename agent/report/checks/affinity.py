@@ -1,7 +1,5 @@
 """Find the Services with session affinity that have more clients than the kernel remembers."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING

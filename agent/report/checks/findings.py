@@ -1,7 +1,5 @@
 """The data model for *findings*: the problems on a node that ``onenth verify`` reports."""
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ between a client and an endpoint. The checks take ``endpoints`` as returned by
 ``egress_interfaces``, so that they can share one lookup of the routes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import TYPE_CHECKING
 

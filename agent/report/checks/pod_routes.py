@@ -5,8 +5,6 @@ routing on GKE. We therefore only suspect a missing route if the CNI plugin seem
 route per node, that is, if some route to pod IPs uses a gateway other than the default one.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from typing import TYPE_CHECKING

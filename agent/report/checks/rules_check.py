@@ -1,7 +1,5 @@
 """Ask the kernel whether the node has Service rules at all, for the health checks."""
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 

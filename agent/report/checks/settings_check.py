@@ -3,8 +3,6 @@
 The same pass finds what the Node's addresses and ``clusterCIDR`` lack for the current Services.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import islice
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@
   connections, and idle connections can't lock out a probe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors
@@ -115,7 +113,7 @@ class ConnectionPool:
             return
         try:
             sock, (address, *_) = port.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         self._by_address.setdefault(address, []).append(HttpConnection(sock, address, port))
         if evicted := self._connection_to_evict(address, port):

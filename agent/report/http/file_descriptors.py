@@ -7,8 +7,6 @@ netlink sockets and pipes to child processes. Keeping the low numbers free also 
 use select(2), which can't handle descriptors of 1,024 and above.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import resource

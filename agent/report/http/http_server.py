@@ -9,8 +9,6 @@ connections in rounds and sleeps between them. The more CPU time a round used, t
 The sleep is capped so that a flood can't delay a health probe for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """A minimal HTTP client for querying the onenth agent or kube-proxy on this node."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -4,8 +4,6 @@ As in kube-proxy, handlers are read-only and ignore the request method. Load bal
 that: HAProxy's health checks use OPTIONS by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

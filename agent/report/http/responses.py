@@ -1,7 +1,5 @@
 """Helpers for building HTTP responses, shared by the agent's handlers."""
 
-from __future__ import annotations
-
 import gzip
 from typing import TYPE_CHECKING
 

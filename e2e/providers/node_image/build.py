@@ -3,8 +3,6 @@
 This lets the e2e tests run on machines that can't reach a container registry.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import tarfile

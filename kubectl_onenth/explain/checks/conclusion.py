@@ -4,8 +4,6 @@ The *verdict* is the one-line summary at the top of the output. It is based on t
 conclusion.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ so one that wasn't queried gets at most a note.
 See https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.text import abbreviate_list

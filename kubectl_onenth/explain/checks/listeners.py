@@ -8,8 +8,6 @@ We can't see the rules inside a pod. A service mesh's redirect to a missing side
 connections, so that remains a possible cause unless the port is closed on localhost too.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Compare a Service with its pods: why it has no endpoints, and whether its ports match."""
 
-from __future__ import annotations
-
 import difflib
 from typing import TYPE_CHECKING
 

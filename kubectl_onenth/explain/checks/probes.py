@@ -5,8 +5,6 @@ plain connection from the endpoint's *own node*, where it runs, tells a broken p
 network.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family

@@ -4,8 +4,6 @@ Also report the drops that the Service itself asks for, through a traffic policy
 None of this needs ``--connect``.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.probe.judge import Verdict

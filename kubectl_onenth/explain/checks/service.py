@@ -4,8 +4,6 @@ This is one of the checks of ``kubectl onenth explain``. The *target* is the Ser
 port that the user asked about.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import LABEL_PROXY_NAME

@@ -1,7 +1,5 @@
 """Tests for shell completion, both by querying onenth directly and in real bash, zsh and fish."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

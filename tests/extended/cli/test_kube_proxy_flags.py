@@ -1,7 +1,5 @@
 """Tests that onenth accepts the same command lines and configuration files as kube-proxy."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for how commands exit when stdout is a closed pipe or a full disk (``/dev/full``)."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

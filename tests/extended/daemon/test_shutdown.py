@@ -1,7 +1,5 @@
 """Tests for signal handling, which stops the agent between rule transactions, never during one."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Generates kube-proxy's ConfigMap with the real kubeadm, as kind and minikube do."""
 
-from __future__ import annotations
-
 import functools
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """A real API server and DaemonSet controller, with simulated nodes for the proxies' pods."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that run the Prometheus alerting rules against synthetic time series with promtool."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import TYPE_CHECKING, Any, NamedTuple
 

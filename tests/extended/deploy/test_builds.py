@@ -1,7 +1,5 @@
 """Every way to build onenth records the commit, and gives an agent that works on its own."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the Helm chart validates and applies its values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import kubernetes_validate

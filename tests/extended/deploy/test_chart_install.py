@@ -3,8 +3,6 @@
 The Flux and Argo CD controllers don't run; the tests imitate them with helm and kubectl.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

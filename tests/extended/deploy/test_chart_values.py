@@ -3,8 +3,6 @@
 Like Flux and Argo CD, the tests pass values as YAML rather than with ``--set``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Checks that the Grafana dashboard, the alerts and the monitoring docs are consistent."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that the commands in the docs are covered by tests and refer to things that exist."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

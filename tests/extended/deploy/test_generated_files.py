@@ -1,7 +1,5 @@
 """Checks that generated files are up to date. If one fails, run ``make install-yaml``."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

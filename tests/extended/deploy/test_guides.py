@@ -4,8 +4,6 @@ The API server, the DaemonSet controller, Helm and kubectl are real. Commands th
 such as ``kubectl exec``, are left to the tests in e2e/.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

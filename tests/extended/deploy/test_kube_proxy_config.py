@@ -1,7 +1,5 @@
 """The settings that the chart's containers end up with when they read kube-proxy's ConfigMap."""
 
-from __future__ import annotations
-
 import functools
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the glibc tunables in the image and the systemd unit make malloc release memory."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

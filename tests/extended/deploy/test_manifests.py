@@ -3,8 +3,6 @@
 ``directory`` always names a kustomization under deploy/.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import kubernetes_validate

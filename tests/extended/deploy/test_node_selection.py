@@ -1,7 +1,5 @@
 """The DaemonSets select only nodes that can run onenth."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the manifest grants exactly the permissions that a running agent uses."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

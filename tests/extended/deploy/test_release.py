@@ -1,7 +1,5 @@
 """Tests of the artifacts from ``make release``, their versions and the publishing workflow."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

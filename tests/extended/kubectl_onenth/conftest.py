@@ -1,7 +1,5 @@
 """Fixtures that provide a fake cluster for the kubectl plugin to query."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

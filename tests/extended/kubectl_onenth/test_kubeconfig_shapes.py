@@ -1,7 +1,5 @@
 """Compare how kubectl, the plugin and the agent read unusual kubeconfigs."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json
@@ -167,7 +165,7 @@ def can_list(connect: Callable[[str], Client], path: str) -> bool:
     try:
         with connect(path).list(Kind.SERVICE, (DEADLINE, DEADLINE)):
             return True
-    except (ApiError, SourceError, InspectionError):
+    except ApiError, SourceError, InspectionError:
         return False
 
 

@@ -1,7 +1,5 @@
 """Test what the plugin says about addresses and endpoints that the nodes leave out on purpose."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from unittest import mock
 

@@ -8,8 +8,6 @@ and web-3 on node-2. The nodes are fakes; tests/extended/kernel/kubectl_onenth/t
 covers the common problems with real packets.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ API objects, and ``shop.sync`` replaces the nodes' rules. ``shop.explain`` retur
 (the summary on the first output line) and the exit code.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

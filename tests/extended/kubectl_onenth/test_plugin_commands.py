@@ -4,8 +4,6 @@ Each command runs ``onenth`` on fake nodes and merges the output. The kubeconfig
 is ``shop``. A *finding* is a problem that ``verify`` reports.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

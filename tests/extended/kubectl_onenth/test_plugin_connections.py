@@ -4,8 +4,6 @@ This covers CAs, proxies, impersonation and exec credential plugins. Most tests 
 onenth plugin and the real kubectl, which confirms that the expected behavior is kubectl's.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pty

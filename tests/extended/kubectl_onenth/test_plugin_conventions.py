@@ -4,8 +4,6 @@ This module also covers running without Linux-only APIs, and the ``top`` command
 port selection.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import select

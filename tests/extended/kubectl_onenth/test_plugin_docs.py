@@ -1,7 +1,5 @@
 """Test that the ``kubectl onenth`` commands in the documentation run as written."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ A node without a usable response is reported as *unchecked*. Exit code 1 means t
 *finding*) was detected, and 2 that the command failed or left nodes unchecked.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 from typing import TYPE_CHECKING, Any

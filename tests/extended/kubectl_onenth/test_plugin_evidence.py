@@ -3,8 +3,6 @@
 ``shop.explain`` returns the *verdict* (the first line of output) and the exit code.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -7,8 +7,6 @@ The default rules (the *sample rules*) include the Service shop/web. Of its thre
 (``IPS``), the first two are on node-1 and the third is on node-2.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Test how the plugin's ``status`` and ``top`` show the Services at which connections fail."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

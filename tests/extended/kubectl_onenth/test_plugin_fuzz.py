@@ -3,8 +3,6 @@
 The plugin runs ``onenth`` commands on the nodes and parses their JSON output, which is untrusted.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """During a migration, the nodes that still run kube-proxy are shown as that."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

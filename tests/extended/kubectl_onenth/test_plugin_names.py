@@ -1,7 +1,5 @@
 """Test the DNS problems that ``kubectl onenth explain`` detects without sending a query."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

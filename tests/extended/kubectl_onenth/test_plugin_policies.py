@@ -4,8 +4,6 @@ Their rules aren't evaluated: only a probe can show a denial. The expected selec
 from the API reference of NetworkPolicy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Test which paths ``explain --connect`` probes, and how it reports on the matrix."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Test how ``kubectl onenth explain`` says why no pod is ready, from statuses and Events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes that the DaemonSet skips on purpose, such as Fargate nodes, aren't reported as broken."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Test what ``kubectl onenth explain --connect`` says about what it could not test."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

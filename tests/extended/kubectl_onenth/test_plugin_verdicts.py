@@ -8,8 +8,6 @@ The ``shop`` fixture simulates two nodes whose rules are generated from each tes
 possibly with a note, 1 for a failure, and 2 for an incomplete check.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Check that a flooded HTTP server still responds to health probes and limits its CPU usage."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the ``/statusz`` page: security headers, access control and rendering in Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

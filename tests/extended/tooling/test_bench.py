@@ -1,7 +1,5 @@
 """The benchmarks build parts of the agent themselves, and are too slow to run with the tests."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

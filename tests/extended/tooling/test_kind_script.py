@@ -3,8 +3,6 @@
 The cases that need a real cluster are in ``e2e/extended/test_make_kind.py``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for requirements.lock, which ``hack/lock.sh`` generates from pyproject.toml."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

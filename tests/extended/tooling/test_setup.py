@@ -1,7 +1,5 @@
 """Tests for ``hack/setup.sh`` and ``hack/uv.sh``. apt-get is stubbed, so it installs nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -18,49 +16,61 @@ if TYPE_CHECKING:
 SETUP = ROOT / "hack/setup.sh"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: run `sudo make test`")
-@pytest.mark.parametrize(("status", "shown"), [(0, ""), (100, "asked for: update")])
-def test_setup_leaves_no_temporary_file(tmp_path: Path, status: int, shown: str) -> None:
-    """The script captures apt-get's output in a temporary file, and prints it only on failure.
+def stub(path: Path, script: str = "") -> Path:
+    """Write a shell script."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+    return path
 
-    ``PYTHON`` names a nonexistent interpreter, to skip the rest of the setup if apt-get succeeds.
-    The script exits with status 3 for both a failed apt-get and a missing interpreter.
-    """
-    apt_get = tmp_path / "bin/apt-get"
-    apt_get.parent.mkdir()
-    apt_get.write_text(f'#!/bin/sh\necho "asked for: $*"\nexit {status}\n', "utf-8")
-    apt_get.chmod(0o755)
+
+def set_up_without_apt_and_gcc(
+    directory: Path, purpose: str, **environment: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a copy of ``setup.sh``. PATH holds only basic utilities, and stubs for git and uv."""
+    programs = stub(directory / "bin/git").parent
+    for name in ("bash", "cat", "dirname", "id", "mktemp", "rm"):
+        (programs / name).symlink_to(str(shutil.which(name)))
+    stub(directory / "hack/uv.sh")
+    shutil.copy(ROOT / ".python-version", directory)
+    argv = [shutil.copy(SETUP, directory / "hack"), purpose]
+    environment = {"PATH": str(programs), "PYTHON": sys.executable} | environment
+    return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: run `sudo make test`")
+@pytest.mark.parametrize(("status", "shown"), [(0, ""), (100, "asked for: update\n")])
+def test_setup_leaves_no_temporary_file(tmp_path: Path, status: int, shown: str) -> None:
+    """The script captures apt-get's output in a temporary file, and prints it only on failure."""
+    stub(tmp_path / "bin/apt-get", f'echo "asked for: $*"; exit {status}')
     left = tmp_path / "tmp"
     left.mkdir()
-    environment = {
-        **os.environ,
-        "PATH": f"{apt_get.parent}:{os.environ['PATH']}",
-        "TMPDIR": str(left),
-        "PYTHON": "python-that-is-not-there",
-    }
-    done = subprocess.run(
-        [SETUP, "run"], env=environment, capture_output=True, text=True, timeout=60, check=False
-    )
 
-    assert done.returncode == 3
-    assert "installing" in done.stdout
-    assert done.stderr.startswith(shown)
+    done = set_up_without_apt_and_gcc(tmp_path, "run", TMPDIR=str(left))
+
+    assert "installing gcc" in done.stdout
+    assert done.stderr == shown
     assert list(left.iterdir()) == []
 
 
-def set_up_without_apt_and_gcc(directory: Path, purpose: str) -> subprocess.CompletedProcess[str]:
-    """Run a copy of ``setup.sh``. PATH holds only basic utilities, and stubs for git and uv."""
-    programs = directory / ".venv/bin"
-    programs.mkdir(parents=True)
-    for name in ("bash", "dirname", "mktemp", "rm"):
-        (programs / name).symlink_to(str(shutil.which(name)))
-    for name in ("git", "uv"):
-        (programs / name).write_text("#!/bin/sh\n")
-        (programs / name).chmod(0o755)
-    (directory / "hack").mkdir()
-    argv = [shutil.copy(SETUP, directory / "hack"), purpose]
-    environment = {"PATH": str(programs), "PYTHON": sys.executable}
-    return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
+def test_old_python_is_refused_with_the_version_to_install(tmp_path: Path) -> None:
+    old = stub(tmp_path / "old-python", "exit 1")
+
+    done = set_up_without_apt_and_gcc(tmp_path, "lint", PYTHON=str(old))
+
+    assert done.returncode == 3
+    assert done.stderr.startswith(f"{old} is not Python 3.14 or newer: install one")
+
+
+@pytest.mark.parametrize(("status", "is_kept"), [(0, True), (1, False)], ids=["recent", "old"])
+def test_virtual_environment_is_replaced_only_if_its_python_is_old(
+    tmp_path: Path, status: int, *, is_kept: bool
+) -> None:
+    python = stub(tmp_path / ".venv/bin/python", f"exit {status}")
+
+    set_up_without_apt_and_gcc(tmp_path, "lint").check_returncode()
+
+    assert python.exists() == is_kept
 
 
 @pytest.mark.parametrize("purpose", ["lint", "docs", "audit"])

@@ -1,7 +1,5 @@
 """Test ``onenth verify``, ``explain`` and ``cleanup`` on the rules that an agent has written."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

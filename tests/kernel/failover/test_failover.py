@@ -1,7 +1,5 @@
 """Test retries, ejections and resets, with default settings."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that no connection fails during syncs: packets must never see a half-updated Service."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Test the rule that drops packets which conntrack marks INVALID, and its counter."""
 
-from __future__ import annotations
-
 import socket
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 An *audit* is the agent's periodic check that the kernel still has the rules it applied.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

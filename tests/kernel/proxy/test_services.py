@@ -5,8 +5,6 @@ an index into ``(IPv4, IPv6)`` pairs. For each target, ``dial`` returns either
 ``"<pod name> <source IP that the pod saw>"`` or a failure such as ``"dropped"``.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

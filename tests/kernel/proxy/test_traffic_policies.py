@@ -8,8 +8,6 @@ from what kube-proxy's users expect, not from onenth's rules:
 - https://kubernetes.io/docs/concepts/services-networking/service/ (external IPs, policies)
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import itertools

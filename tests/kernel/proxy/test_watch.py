@@ -3,8 +3,6 @@
 The agent uses the official Kubernetes client to talk to ``host.api``, a fake API server.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the metrics that a running agent exports to Prometheus."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

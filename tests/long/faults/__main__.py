@@ -8,8 +8,6 @@ started agent would write. Connections may fail only while another program has d
 rules or filled the conntrack table, and if the rules can't be restored, ``/healthz`` must fail.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

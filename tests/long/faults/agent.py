@@ -4,8 +4,6 @@ This lets the agent recover from injected faults within seconds. To also inject 
 set the ``FAULTS_BREAK`` environment variable to a key of ``tests.long.faults.broken.BUGS``.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 Usage: ``python -m tests.long.faults.broken [BUG ...]``, where each name is a key of ``BUGS``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Every fault that the fault tests can inject, keyed by a name such as ``API server: slow``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.long.faults import (

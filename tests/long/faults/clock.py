@@ -4,11 +4,9 @@ The offset applies to the whole process, including OpenSSL. The monotonic clock,
 is unchanged because it can't be set on a real Linux host either.
 
 libfaketime 0.9.10 (Debian 12) isn't an option: when told to leave the monotonic clock alone, it
-makes Python 3.11's ``time.sleep`` fail with EINVAL. See
+makes Python's ``time.sleep`` fail with EINVAL. See
 https://github.com/wolfcw/libfaketime/issues/426
 """
-
-from __future__ import annotations
 
 from pathlib import Path
 

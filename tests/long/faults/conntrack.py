@@ -6,8 +6,6 @@ are unaffected. The entries are ASSURED to prevent eviction, and have a mark for
 The netlink messages and attributes are defined in ``linux/netfilter/nfnetlink_conntrack.h``.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from pathlib import Path

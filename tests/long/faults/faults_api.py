@@ -5,8 +5,6 @@ it ends. ``run.api`` is the fake API server. Its ``cut()`` aborts all connection
 expires old resourceVersions to force a relist, and ``heal()`` undoes ``fail()``.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import TYPE_CHECKING

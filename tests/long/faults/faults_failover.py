@@ -12,8 +12,6 @@ Each fault is a generator that injects the fault, yields while the test changes 
 then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The agent must notice each change and repair the table.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family

@@ -6,8 +6,6 @@ Afterward, the rules must converge although no Service changes, as a change woul
 could hide a stuck agent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ No wrapper script can intercept these, so ``install`` patches the agent's proces
 for control files, which the test's process creates with ``switched_on``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -8,8 +8,6 @@ Rules are passed around as ``Tables``, which is ``{table: {chain: [rule, ...]}}`
 or map appears as a chain with one rule per element.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

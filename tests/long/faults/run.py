@@ -10,8 +10,6 @@ connection attempts to another endpoint. The agent *ejects* an unreachable node 
 endpoints as not ready.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

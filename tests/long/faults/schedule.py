@@ -4,8 +4,6 @@ A *run* tests one live agent. Its *schedule* consists of the agent's configurati
 *steps*, each of which injects one or more faults at the same time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

@@ -7,8 +7,6 @@ Each ``pods`` argument lists five test pods: three on the agent's node, one on a
 *failing pod*, which drops or refuses connections during some faults.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS

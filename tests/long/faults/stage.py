@@ -1,7 +1,5 @@
 """The environment shared by fault injection runs: namespaces, servers and a traffic generator."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import tempfile

@@ -5,8 +5,6 @@ still use the real binaries. Each wrapper sources an optional shell snippet, whi
 for example, and then runs the real binary.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from typing import TYPE_CHECKING

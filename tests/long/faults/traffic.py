@@ -9,8 +9,6 @@ Each namespace has a thread that creates its sockets. A socket stays in the name
 created, so a single event loop can then drive all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -13,8 +13,6 @@ example, a relist parses every Service, and a few hundred with thousands of addr
 take long enough to fail ``/healthz``. docs/limits.md has the other known cases.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ A *shape* says how many ports, addresses, source ranges and endpoints a Service 
 distributed, and which policies apply. The same seed always gives the same shape and objects.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import itertools

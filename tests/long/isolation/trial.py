@@ -5,8 +5,6 @@ has written the tenant's rules. Its *delay* is the longest time from such a chan
 connection follows it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

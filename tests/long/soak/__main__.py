@@ -4,8 +4,6 @@ Exits with status 0 only if the growth in threads, file descriptors and memory i
 the kernel's rules are correct at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -5,8 +5,6 @@ sustained growth in the agent's resource usage is a leak. Service names are neve
 exposes leaks in state keyed by name. Pod IPs are reused from a pool, as in a real cluster.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import itertools

@@ -3,8 +3,6 @@
 Only the backoff's bounds are overridden, so a broken watch still takes the production code path.
 """
 
-from __future__ import annotations
-
 import functools
 
 import agent.daemon.components

@@ -5,8 +5,6 @@ takes, and the agent's resource usage. Quiet and flooded phases alternate, so th
 machine affects both equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

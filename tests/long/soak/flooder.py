@@ -7,8 +7,6 @@ the number of source IPs to use, taken from 127.1.0.0/16. Every second, the scri
 connections ended in that second.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import itertools

@@ -6,8 +6,6 @@ too narrow a confidence interval: regression assumes independent samples, and co
 readings are correlated.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -4,8 +4,6 @@ The agent runs in a network namespace against a fake API server. The test keeps 
 breaking watches and flushing rules while it samples the agent's resource usage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Sample a process's memory, thread, file descriptor and CPU usage."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import psutil

@@ -12,8 +12,6 @@ Where a command is tested depends on what it needs:
 - Everything else: ``e2e/test_documented_host.py``.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from typing import NamedTuple

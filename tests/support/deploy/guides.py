@@ -1,7 +1,5 @@
 """The sections of the installation guides that tests follow, and the release that they mention."""
 
-from __future__ import annotations
-
 import enum
 import re
 import subprocess

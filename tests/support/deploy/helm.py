@@ -1,7 +1,5 @@
 """Render and package onenth's Helm chart with the real helm binary. No cluster is needed."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import TYPE_CHECKING, Any
 

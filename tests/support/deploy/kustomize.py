@@ -1,7 +1,5 @@
 """Renders the kustomizations in deploy/ with ``kubectl kustomize``."""
 
-from __future__ import annotations
-
 import functools
 import subprocess
 from typing import Any

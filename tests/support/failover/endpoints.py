@@ -4,8 +4,6 @@ One thread in the test process serves all endpoints. Hundreds of them can share 
 because a ``local`` route makes the namespace accept traffic for every IP in a CIDR.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses

@@ -13,8 +13,6 @@ as not ready. It also maintains the *failover table*, an nftables table whose ru
 retransmitted SYN to a different endpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -178,8 +176,12 @@ class FailoverCluster(contextlib.ExitStack):
             namespace.write_sysctl("net/ipv6/ip_nonlocal_bind", 1)
             routes = [f"route add local {network} dev lo" for network in _networks(place)]
             if place == "host":
-                routes += map("route add {} via {}".format, _networks("pod"), server.ips)
-                routes += map("route add {} via {}".format, _networks("node"), server.ips)
+                routes += map(
+                    "route add {} via {}".format, _networks("pod"), server.ips, strict=True
+                )
+                routes += map(
+                    "route add {} via {}".format, _networks("node"), server.ips, strict=True
+                )
             else:
                 routes += map("route add local {} dev lo".format, _networks("node"))
             namespace.ip(*routes)

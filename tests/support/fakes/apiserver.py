@@ -7,8 +7,6 @@ objects in manifest files and reloads them when they change:
     python -m tests.support.fakes.apiserver --port 8080 --manifests cluster.yaml
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import difflib

@@ -3,8 +3,6 @@
 The chains are grouped by how Go's verifier treats them, because that is what kube-proxy uses.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 from typing import TYPE_CHECKING, Any

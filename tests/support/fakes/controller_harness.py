@@ -1,7 +1,5 @@
 """Run the agent's sync controller against in-memory iptables, with a manually advanced clock."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import TYPE_CHECKING, Any

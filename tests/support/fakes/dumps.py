@@ -1,7 +1,5 @@
 """Generate dumps (``iptables-save`` output) for a sample cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """HTTP request handling for the fake Kubernetes API server in ``tests.support.fakes.apiserver``."""
 
-from __future__ import annotations
-
 import collections
 import gzip
 import sys

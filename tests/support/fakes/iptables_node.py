@@ -1,7 +1,5 @@
 """An ``IptablesSyncer`` with a store, a fake kernel and a manual clock."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import TYPE_CHECKING, Any

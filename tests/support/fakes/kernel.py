@@ -7,8 +7,6 @@ Each table's section of the input, from ``*table`` to ``COMMIT``, is applied ato
 section fails, the earlier ones stay committed.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -6,13 +6,11 @@ onenth generates and rejects all others. ``tests/extended/kernel/proxy/test_fake
 compares it with the real binaries.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import ipaddress
 import re
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -36,7 +34,7 @@ _FIELDS = {"-i": re.compile(r"[^\s/!]{1,15}"), "-p": re.compile("|".join(PROTOCO
 #: A validator for an option. It takes the option's value and the IP version (4 or 6), and returns
 #: the value as ``iptables-save`` would print it. An option that takes no value has None in place of
 #: a validator.
-Check: TypeAlias = "Callable[[str, int], str] | None"
+type Check = Callable[[str, int], str] | None
 
 
 class RuleError(Exception):

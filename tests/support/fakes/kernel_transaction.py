@@ -3,8 +3,6 @@
 A section runs from a header such as ``*nat`` to ``COMMIT``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -12,8 +12,6 @@ the agent's msgspec structs, and fails if an entry is missing.
 range. Values of the wrong type are generated automatically.
 """
 
-from __future__ import annotations
-
 import copy
 import types
 import typing

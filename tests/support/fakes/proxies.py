@@ -1,7 +1,5 @@
 """A fake HTTP CONNECT and SOCKS5 proxy that tunnels every request to one local server."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -7,8 +7,6 @@ counter hasn't reached yet. If an object stops matching a watch's selector, the 
 event. ``tests/extended/proxy/cluster/test_both_servers.py`` compares the fake with the real server.
 """
 
-from __future__ import annotations
-
 import base64
 import bisect
 import copy

@@ -7,8 +7,6 @@ packet traverses nat OUTPUT and filter OUTPUT. Clients are assumed to be new, so
 checks never match and the endpoint is always selected at random.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 from fractions import Fraction

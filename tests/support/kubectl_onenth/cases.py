@@ -18,8 +18,6 @@ tests/extended/kernel/kubectl_onenth/test_common_faults.py runs:
 - ``FURTHER``: written with knowledge of the implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Both work from a ``Scene``, which describes a test cluster's Services, pods and DNS settings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
@@ -102,7 +100,7 @@ def look_up(scene: Scene, pod: ScenePod, name: str) -> list[str] | str:
             try:
                 query = dns.message.make_query(name + domain, kind)
                 response = dns.query.udp(query, server, _QUERY_TIMEOUT_SECONDS)
-            except (dns.exception.Timeout, OSError):
+            except dns.exception.Timeout, OSError:
                 return "no-DNS"
             if response.answer:
                 return [each.to_text() for each in response.answer[0]]

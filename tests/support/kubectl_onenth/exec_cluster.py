@@ -5,8 +5,6 @@ exec by calling ``FakeNode.run``, which can return canned output or run the real
 kubelets are involved, so one server can simulate hundreds of nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

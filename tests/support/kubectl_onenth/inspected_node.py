@@ -4,8 +4,6 @@ It reads generated iptables rules with the real reader. No packets are sent: the
 connections and probes end. tests/extended/kernel/diagnostics covers what the kernel really does.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import functools

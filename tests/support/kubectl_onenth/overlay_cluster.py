@@ -7,8 +7,6 @@ an agent's pod, a fake API server runs the command in that node's namespace.
 Each test describes its Kubernetes objects, listening sockets and faults in a ``Scene``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -5,8 +5,6 @@ an *exec handler* (``RunCommand``), a function from the command's arguments to i
 *sample rules* are ``SAMPLE_RULES``, which include the Service shop/web.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tomllib

@@ -7,8 +7,6 @@ Initially, the Service shop/web forwards port 80 to port 8080 of the pods web-a 
 web-b (on n3). The pod shop/client runs on n1, and the cluster DNS pods run on n2 and n3.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING, Any
 

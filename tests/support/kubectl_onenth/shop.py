@@ -5,8 +5,6 @@ The module is named after the ``shop`` namespace, which holds the client pod and
 supplies the results of probes, connections and DNS queries.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ On iptables-nft, each commit makes any dump or transaction that is in progress s
 which table or IP family it concerns. On legacy, the neighbor competes for the xtables lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

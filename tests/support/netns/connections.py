@@ -9,8 +9,6 @@ traffic flowing during a change. A failed connection has one of these outcomes:
 - the errno name of any other error, such as ``EHOSTUNREACH``
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

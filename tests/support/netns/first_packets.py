@@ -5,8 +5,6 @@ address, and the kernel has processed each one by the time that the write return
 shows how they were translated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools

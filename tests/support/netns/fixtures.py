@@ -4,8 +4,6 @@ A ``backend`` parameter selects what programs the rules: onenth in iptables mode
 "legacy"), onenth in nftables mode (``NFTABLES``), or kube-proxy in nftables mode (``KUBE_PROXY``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from typing import TYPE_CHECKING
@@ -73,7 +71,7 @@ def counters_skip_reason() -> str:
         namespace.call(nfacct.ensure, "probe")
         rule = ["-A", "INPUT", "-m", "nfacct", "--nfacct-name", "probe"]
         namespace.run(["xtables-nft-multi", "iptables", *rule])
-    except (NamespaceError, NetlinkError):
+    except NamespaceError, NetlinkError:
         return "needs nfacct counters: run `sudo modprobe xt_nfacct`"
     finally:
         namespace.close()

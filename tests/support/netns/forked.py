@@ -6,8 +6,6 @@ modules are already imported, all forks share a hash seed, and interpreter clean
 exit. Benchmarks, and tests for which these differences matter, start a new interpreter instead.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

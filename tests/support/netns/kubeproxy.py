@@ -1,7 +1,5 @@
 """Run the real kube-proxy in a network namespace, with the same test interface as the agent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from typing import TYPE_CHECKING, Any

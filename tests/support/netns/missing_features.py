@@ -13,8 +13,6 @@ missing these options:
 - Raspberry Pi OS, and Fedora up to Linux 6.8: NF_CONNTRACK_TIMEOUT.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from pathlib import Path

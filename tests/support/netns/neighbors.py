@@ -11,8 +11,6 @@ in a private mount namespace, where all writes go to a tmpfs, so the host isn't 
 A command that fails raises ``NamespaceError``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A simulated node whose iptables rules come from ``onenth render``, with no agent running."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

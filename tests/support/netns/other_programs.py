@@ -1,7 +1,5 @@
 """Simulate other programs, such as firewalls, that modify a node's rules."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult

@@ -3,8 +3,6 @@
 The sockets are opened in the calling thread's network namespace.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

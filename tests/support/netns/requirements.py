@@ -1,7 +1,5 @@
 """Check whether this machine can run tests in network namespaces."""
 
-from __future__ import annotations
-
 import functools
 import os
 

@@ -5,8 +5,6 @@ its log, metrics, health endpoints and exit status. The kernel's rules are read 
 iptables and nft binaries, and parsed here so that the checks don't rely on the agent's parsers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -9,8 +9,6 @@ A *restore* is one call of ``iptables-restore`` or ``ip6tables-restore``. Patter
 expressions, as in grep.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ mode. Each test must leave the cluster as it found it: use ``SmallCluster.puttin
 objects that are deleted afterward.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tempfile

@@ -4,8 +4,6 @@ If ``$PAUSE_AUDIT`` names a file that exists, a full audit writes to it after it
 then makes no progress until the file is deleted.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

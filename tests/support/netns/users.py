@@ -1,7 +1,5 @@
 """Act as an unprivileged user inside a test's network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

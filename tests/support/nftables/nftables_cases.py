@@ -4,8 +4,6 @@ A parity case is a cluster state for which the rules of a real kube-proxy were r
 ``tests.support.parity_cases``).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from agent.nftables.rules.table_content import DesiredTable

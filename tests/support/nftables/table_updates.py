@@ -1,7 +1,5 @@
 """Compute the nft(8) commands that nftables mode issues when Services or EndpointSlices change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.addresses import Family

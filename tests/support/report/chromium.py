@@ -1,7 +1,5 @@
 """Drive the system's Chromium to test the status page and take its screenshot."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Make any declared condition hold, with a made-up case."""
 
-from __future__ import annotations
-
 import re
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """Send a ``HealthState`` the events that the main loop would."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """A harness for testing the metrics, status and Events that result from the controller's syncs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from agent.addresses import Family

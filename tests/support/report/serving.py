@@ -1,7 +1,5 @@
 """Run one of the agent's HTTP servers on loopback, and send requests to it."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -1,7 +1,5 @@
 """Tests for CLI-wide behavior: Ctrl-C handling, command aliases and shared options."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the commands' help and usage errors."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tests for ``onenth render``, which prints the rules for manifests and reports what it skips."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Tests for the agent's ``/statusz`` page and the ``onenth status`` command that displays it."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A "list" is a ``ListReplaced`` event, which holds all objects of one kind. Lists
 one can be queued at a time. A "change" is an event about a single object.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import sys

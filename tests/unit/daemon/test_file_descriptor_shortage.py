@@ -1,7 +1,5 @@
 """The main loop's periodic checks must survive running out of file descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import resource

@@ -1,7 +1,5 @@
 """Test that full audits limit their CPU time, and how long they hold up syncs."""
 
-from __future__ import annotations
-
 from itertools import repeat
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests for the watchdog that terminates the agent if its main loop stops making progress."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test which conditions follow from failover's events."""
 
-from __future__ import annotations
-
 from agent.addresses import Family
 from agent.failover.conditions import conditions_after
 from agent.proxy.state.ejection import Ejection, NodeState

@@ -13,8 +13,6 @@ SYN, bypassing normal load balancing. Each is stored in its own *slot*, one of t
 endpoint IPs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 

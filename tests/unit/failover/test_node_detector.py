@@ -14,8 +14,6 @@ ejected again (SUSPENDED) if none of its pods responds. A node that stays ejecte
 put ON_TRIAL: it gets traffic again, in case the ejection was wrong.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -213,7 +211,7 @@ def add_zone(network: Network, size: int = 60) -> tuple[list[str], list[str]]:
     zone = {f"zone-{number}": (f"198.51.100.{number}",) for number in range(1, size + 1)}
     pods = [f"10.64.{number}.9" for number in range(1, size + 1)]
     network.directory.addresses = {"red": (RED,), **zone}
-    network.put(on("red", A), *map(on, zone, pods))
+    network.put(on("red", A), *map(on, zone, pods, strict=True))
     network.run(1)
     return [ip for (ip,) in zone.values()], pods
 

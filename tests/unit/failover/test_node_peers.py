@@ -6,8 +6,6 @@ IP *identifies* the peer, meaning that no other Node or local interface has the 
 The *directory* is the agent's cache of Node addresses, faked here. ``A`` and ``B`` are pod IPs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the raw TCP and ICMP packets that the agent builds, with scapy as the reference."""
 
-from __future__ import annotations
-
 import pytest
 from scapy.layers.inet import ICMP, IP, TCP
 from scapy.layers.inet6 import IPv6

@@ -1,7 +1,5 @@
 """Tests for remembering which node a removed endpoint ran on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

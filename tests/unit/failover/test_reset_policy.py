@@ -1,7 +1,5 @@
 """Tests for deciding which established TCP connections to reset."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 These only inspect the text. ``tests/extended/kernel/failover`` tests how the rules handle packets.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

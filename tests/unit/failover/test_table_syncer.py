@@ -11,8 +11,6 @@ be an endpoint that those rules could select.
 C are endpoint IPs.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 from unittest import mock

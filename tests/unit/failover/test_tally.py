@@ -1,7 +1,5 @@
 """Tests for deriving new failures from successive readings of a set with counters."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.failover.tally import Tally

@@ -4,8 +4,6 @@
 has the variations.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how the plugin describes a Service."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """Tests for the netlink client and for parsing conntrack entries, using canned kernel replies."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

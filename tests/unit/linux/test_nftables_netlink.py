@@ -3,8 +3,6 @@
 ``tests/extended/kernel`` covers replies from the real kernel.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import TYPE_CHECKING, Self
 

@@ -1,7 +1,5 @@
 """Tests for error handling in pyroute2 requests. Mocks raise errors that are hard to provoke."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from unittest.mock import Mock

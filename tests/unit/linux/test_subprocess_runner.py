@@ -1,7 +1,5 @@
 """Tests for finding and running binaries such as iptables, with shell scripts as stand-ins."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for reading and writing sysctls."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for CPU throttling, backoff and shutdown in ``Worker``, a background thread's loop."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import patch
 

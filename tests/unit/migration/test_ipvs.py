@@ -4,8 +4,6 @@ IPVS is faked so that the tests run on kernels without it. The netlink messages 
 from linux/ip_vs.h and linux/netlink.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import TYPE_CHECKING, Any, Self

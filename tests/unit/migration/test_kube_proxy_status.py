@@ -1,7 +1,5 @@
 """Tests for telling from kube-proxy's metrics which IP families it has synced."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """Tests for reading the sysctls and node addresses that the rules depend on."""
 
-from __future__ import annotations
-
 import errno
 from typing import TYPE_CHECKING
 from unittest.mock import Mock

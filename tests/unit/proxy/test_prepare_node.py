@@ -1,7 +1,5 @@
 """Test the sysctls that ``prepare_node`` sets, with a temporary directory as ``/proc/sys``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from unittest import mock
 

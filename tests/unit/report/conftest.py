@@ -1,7 +1,5 @@
 """The fixture that the tests of the reporters share."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support import decoded as cluster

@@ -1,7 +1,5 @@
 """Test when the ``ConditionTracker`` logs, and what it lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

@@ -3,8 +3,6 @@
 The status page needs a browser, so ``tests/extended/report/test_status_page.py`` covers it.
 """
 
-from __future__ import annotations
-
 import pytest
 import structlog.testing
 

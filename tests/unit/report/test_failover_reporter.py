@@ -3,8 +3,6 @@
 The agent probes other nodes and *ejects* unreachable ones, treating their endpoints as not ready.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
 

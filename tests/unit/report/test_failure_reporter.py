@@ -1,7 +1,5 @@
 """Tests for the record of failing Services, and for the metric, status, log and Event from it."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

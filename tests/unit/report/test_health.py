@@ -3,8 +3,6 @@
 A change is *pending* until it is synced to the kernel, and *overdue* after ``TIMEOUT`` seconds.
 """
 
-from __future__ import annotations
-
 import threading
 
 import msgspec

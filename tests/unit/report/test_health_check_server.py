@@ -1,7 +1,5 @@
 """Test the server for Services' ``healthCheckNodePort``, using real sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

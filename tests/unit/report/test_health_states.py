@@ -7,8 +7,6 @@ is specific to onenth: it succeeds once all objects have been listed and their r
 A change is *overdue* once it has waited ``TIMEOUT`` seconds (twice ``syncPeriod``) to be synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import http.client

@@ -1,7 +1,5 @@
 """Test that the status carries, as data, what ``explain`` needs to know about a Service."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.addresses import Family

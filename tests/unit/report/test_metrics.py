@@ -1,7 +1,5 @@
 """Test the agent's Prometheus metrics, including their compatibility with kube-proxy's."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

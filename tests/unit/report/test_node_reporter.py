@@ -1,7 +1,5 @@
 """Test how the node and other programs on it are reported."""
 
-from __future__ import annotations
-
 from tests.support.fakes.controller_harness import V4
 
 

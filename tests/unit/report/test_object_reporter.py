@@ -1,7 +1,5 @@
 """Test how invalid objects are reported, and Services that exceed a size limit."""
 
-from __future__ import annotations
-
 import msgspec
 import structlog.testing
 

@@ -3,8 +3,6 @@
 The harness runs the real sync controller with a manual clock and a fake kernel per IP family.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the Kubernetes Events about Services, and for the Local Services in the status."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

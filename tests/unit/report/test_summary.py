@@ -1,7 +1,5 @@
 """Test how the agent's status is reduced to a state and a one-line summary."""
 
-from __future__ import annotations
-
 from agent.failover.conditions import FailoverCondition
 from agent.proxy.sync.events import NodeChanged
 from agent.report.agent_status import AgentState, FamilyStatus

@@ -1,7 +1,5 @@
 """Test how syncs, audits and quarantined Services are reported."""
 
-from __future__ import annotations
-
 from agent.proxy.cluster.objects import Kind, key_of
 from agent.proxy.cluster.source import Deleted
 from agent.report.agent_status import AgentState

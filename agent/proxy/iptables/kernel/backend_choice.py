@@ -17,8 +17,6 @@ On legacy, reading a table by name creates it, and its hooks then slow down ever
 therefore only reads legacy tables that already exist.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import errno

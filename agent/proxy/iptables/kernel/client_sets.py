@@ -10,8 +10,6 @@ added. So a set starts small, and is swapped for a larger one long before that i
 These functions raise KernelError if a request fails. ``set_keeper`` decides when to call them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from typing import TYPE_CHECKING

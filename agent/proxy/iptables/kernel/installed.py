@@ -4,8 +4,6 @@ The dispatch chains and their branches have every Service's addresses. The far m
 of the Services and their endpoints are only read for the addresses that the caller asks about.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ On legacy, all writers share the lock ``/run/xtables.lock``, which a container m
 host. nft needs no lock, because the kernel detects conflicting writes and iptables retries.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Remove onenth's or kube-proxy's iptables rules after a mode switch, or for ``onenth cleanup``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import starmap
 from typing import TYPE_CHECKING

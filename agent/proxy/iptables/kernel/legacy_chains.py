@@ -8,8 +8,6 @@ importing the library loads the ``ip_tables`` and ``ip6_tables`` kernel modules.
 therefore check ``legacy_tables`` first.
 """
 
-from __future__ import annotations
-
 import errno
 import sys
 from pathlib import Path
@@ -42,7 +40,7 @@ def legacy_tables(family: Family) -> set[str]:
     """
     try:
         return set(_TABLE_LISTS[family].read_text("ascii").split())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return set()
     except OSError as error:
         raise error_from_errno("listing legacy tables", error.errno or errno.EIO) from error

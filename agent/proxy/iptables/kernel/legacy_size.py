@@ -6,8 +6,6 @@ Sizes come from the ``IPT_SO_GET_INFO`` socket option, which returns a ``struct 
 ``linux/netfilter_ipv4/ip_tables.h``). IPv6 uses the same option number and struct layout.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

@@ -3,8 +3,6 @@
 Without the rule, the sysctl would let other hosts reach this node's 127.0.0.0/8 (CVE-2020-8558).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.proxy.iptables.rules.base_chains import KUBELET_JUMPS, guard_chains, localnet_guard

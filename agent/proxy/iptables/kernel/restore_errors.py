@@ -13,8 +13,6 @@ The legacy and nft backends report errors differently (as of iptables 1.8.9 and 
 - nft reports an oversized transaction at its COMMIT line: ``line 9 failed: Message too long``.
 """
 
-from __future__ import annotations
-
 import re
 
 from agent.errors import PRIVILEGE_REMEDY, RestoreErrorKind

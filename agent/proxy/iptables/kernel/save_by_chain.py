@@ -6,8 +6,7 @@ that contains the rule, and we can still read that chain's jump targets over net
 ``iptables-restore`` accepts ``-S`` commands as input, so one process can list many chains.
 """
 
-from __future__ import annotations
-
+import itertools
 import re
 from typing import TYPE_CHECKING
 
@@ -18,7 +17,6 @@ from agent.linux.tool_failures import is_transient_failure
 from agent.proxy.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.proxy.iptables.syntax.rule import comment
 from agent.proxy.iptables.syntax.tokenizer import quote
-from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -113,7 +111,7 @@ def save_chains(
     # with the next one.
     while remaining:
         batch = remaining[:_MAX_CHAINS_PER_PROCESS]
-        parts = batched(batch, _MAX_CHAINS_PER_TRANSACTION)
+        parts = itertools.batched(batch, _MAX_CHAINS_PER_TRANSACTION, strict=False)
         text = "".join(listing_input(table, part, counters=counters) for part in parts)
         result = runner.run([*restore, "--noflush"], stdin=text, timeout=timeout)
         chains = _CHAIN.split(result.out)[1:]

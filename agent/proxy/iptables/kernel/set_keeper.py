@@ -4,8 +4,6 @@ A sync creates the sets that its rules need. A thread enlarges them, because cli
 during a long sync, and destroys those that are unused. On a node that has no sets, it never starts.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

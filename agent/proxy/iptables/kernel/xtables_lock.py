@@ -1,7 +1,5 @@
 """Hold the lock that all well-behaved writers of iptables-legacy's tables share."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ These include the jumps from built-in chains to the KUBE-* chains, the masquerad
 rules, and the *localnet guard*, which keeps other hosts from reaching 127.0.0.0/8 or posing as it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

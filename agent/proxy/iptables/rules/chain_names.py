@@ -6,8 +6,6 @@ protocol and, for an endpoint chain, the endpoint's ``ip:port``. An example is
 ``default/web:httptcp10.0.0.1:8080``. iptables limits chain names to 28 characters.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

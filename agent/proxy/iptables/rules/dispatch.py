@@ -15,8 +15,6 @@ jumps one level down, even while the kernel holds a mix of old and new branches 
 A group that is still very long at that limit is divided among several branches, called *pages*.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import operator
@@ -36,7 +34,7 @@ Owner = tuple[Key, str, str]
 #: (table, chain name)
 ChainId = tuple[str, str]
 #: (owner, rule text). The owner is None for a rule that isn't specific to one Service port.
-OwnedRule = tuple["Owner | None", str]
+type OwnedRule = tuple[Owner | None, str]
 OwnedRules = list[OwnedRule]
 
 #: In the tree layout, a chain with more rules than this is split into branches.

@@ -5,8 +5,6 @@ Chains that don't belong to a single Service are called *shared*. They are the d
 the *static* chains such as KUBE-MARK-MASQ, which don't depend on Services.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from typing import TYPE_CHECKING, Literal

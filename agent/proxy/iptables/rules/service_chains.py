@@ -22,8 +22,6 @@ and SVC or SVL looks it up in both before load balancing. The list holds only 10
 what kube-proxy uses, so those stay put when either proxy takes over. It also needs no IP sets.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING
 

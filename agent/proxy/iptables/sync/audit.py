@@ -12,8 +12,6 @@ Rules are compared by meaning rather than as text. In a built-in chain, only the
 jumps matters: as with kube-proxy, they may be duplicated or in any order.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -3,8 +3,6 @@
 ``TableUpdate`` builds iptables-restore input, and an implementation of ``Kernel`` applies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 

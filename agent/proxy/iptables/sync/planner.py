@@ -14,8 +14,7 @@ Packets can see a table between any two steps, so the order never exposes a half
    and its deletion is retried with backoff.
 """
 
-from __future__ import annotations
-
+import itertools
 import secrets
 from typing import TYPE_CHECKING
 
@@ -24,7 +23,7 @@ from agent.proxy.iptables.rules.base_chains import CANARY_TABLES, base_jumps
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.starting_points import StartingPoints
 from agent.proxy.sync.transactions import Step
-from agent.text import batched, batched_by_length
+from agent.text import batched_by_length
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -79,7 +78,7 @@ def _chain_groups(ports: Iterable[CompiledServicePort]) -> Iterator[Iterable[Nam
     for group in groups:
         desired = [chain for port in group for chain in port.chains]
         if (sticky := len(group[0].client_sets)) > _MAX_STEP_PORTS:  # then it is the only port
-            yield from batched(desired[-sticky:], _MAX_STEP_PORTS)
+            yield from itertools.batched(desired[-sticky:], _MAX_STEP_PORTS, strict=False)
             del desired[-sticky:]
         yield desired
 

@@ -14,8 +14,6 @@ the jumps to KUBE-FIREWALL, even if a proxy added them. Removing the rules doesn
 KUBE-FIREWALL-INPUT, the rest of that guard, stays for the same reason.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

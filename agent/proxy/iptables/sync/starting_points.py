@@ -11,8 +11,6 @@ between every two connections, sending them all to the same endpoint. With iptab
 therefore also pick new starting points for chains that haven't changed.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

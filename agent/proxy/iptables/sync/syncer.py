@@ -11,8 +11,6 @@ chain. If another program flushes the table or restores a saved copy, a stamp go
 poll notices that, and so does the write that deletes the old stamps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -6,8 +6,6 @@ rule into its options, and undoes those changes for the options that onenth writ
 is kept as it is, so a rule that has one never equals one of ours.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import TYPE_CHECKING, NamedTuple
@@ -69,7 +67,7 @@ def canonical(text: str) -> CanonicalRule:
 
 def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
     """Return whether two lists of rules have the same meaning, in the same order."""
-    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
+    return len(written) == len(printed) and all(map(_is_same_rule, written, printed, strict=True))
 
 
 def _is_same_rule(text: str, other: str) -> bool:

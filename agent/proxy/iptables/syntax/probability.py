@@ -1,7 +1,5 @@
 """Convert ``-m statistic --probability`` values, which the kernel stores in steps of 2^-31."""
 
-from __future__ import annotations
-
 import functools
 
 from agent.errors import ParseError

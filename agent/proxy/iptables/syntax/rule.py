@@ -4,8 +4,6 @@ Nothing is validated here, as the values in onenth's own rules have already been
 ``agent.proxy.state``. Options are spelled and ordered as kube-proxy writes them.
 """
 
-from __future__ import annotations
-
 from agent.proxy.iptables.syntax.tokenizer import quote
 
 

@@ -7,8 +7,6 @@ nft allows any chain name, and iptables-save prints names unquoted. Names that w
 single token are therefore percent-encoded (RFC 3986): ``my chain`` becomes ``my%20chain``.
 """
 
-from __future__ import annotations
-
 import re
 import urllib.parse
 from typing import TYPE_CHECKING

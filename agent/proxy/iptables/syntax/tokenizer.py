@@ -1,7 +1,5 @@
 """Split an iptables rule into tokens, using iptables-save's quoting."""
 
-from __future__ import annotations
-
 import re
 
 from agent.errors import ParseError

@@ -1,7 +1,5 @@
 """Run ``onenth demo`` against the real kernel, and check its output and its cleanup."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 The script creates a network namespace with a fake API server and two web servers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@ This relies on Python's audit hooks (PEP 578), which also fire for libraries and
 is appended as a JSON line, ``[event, *arguments]``, to the file named by ``$AUDITED``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -8,8 +8,6 @@ The *outcome* of a connection is the name of the responding pod, ``nowhere`` if 
 one of the failures that ``tests.support.netns.connections`` lists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests the agent with a kube-proxy config file, with manifest files, and with one IP family."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

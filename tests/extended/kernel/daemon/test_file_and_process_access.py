@@ -5,8 +5,6 @@ A Python audit hook (PEP 578) in the agent records both; see
 and iptables injection attempts in string fields.
 """
 
-from __future__ import annotations
-
 import json
 import mimetypes
 import re
@@ -106,7 +104,7 @@ def is_runtime_file(path: str) -> bool:
     # aiohttp reads the system's media types when it is imported.
     if path.startswith(sysconfig.get_path("purelib")) or path in mimetypes.knownfiles:
         return True
-    roots = (sys.prefix, sys.base_prefix, str(ROOT), "/usr/lib/python3", "/etc/localtime")
+    roots = (sys.prefix, sys.base_prefix, str(ROOT), "/etc/localtime")
     return path.startswith(roots) and not path.endswith((".json", ".yaml"))
 
 

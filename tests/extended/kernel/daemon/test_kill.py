@@ -8,8 +8,6 @@ By default, iptables-nft, iptables-legacy and nftables mode get four kills each.
 ONENTH_KILLS=200, which spreads about 200 kills over every backend and ``--dispatch`` layout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

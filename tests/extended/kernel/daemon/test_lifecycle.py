@@ -3,8 +3,6 @@
 A *restore* is one run of iptables-restore. A *backend* is an iptables variant, nft or legacy.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test that the agent works with CAP_NET_ADMIN and CAP_NET_RAW instead of full root privileges."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Test how a running agent reacts to configuration file changes, SIGHUP and SIGUSR1."""
 
-from __future__ import annotations
-
 import signal
 from typing import TYPE_CHECKING
 

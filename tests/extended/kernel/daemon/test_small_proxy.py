@@ -4,8 +4,6 @@ The tests run a copy of the ``agent`` package without failover/ and diagnostics/
 nftables/ unless they need that mode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Upgrade a node from each earlier commit to the current code, with that commit's settings."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -4,8 +4,6 @@ With no backend configured, onenth must fall back to iptables-legacy by itself. 
 failed connections on other endpoints) needs nftables, so it is unavailable.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A userspace program behind an NFQUEUE, like the NetworkPolicy controller of kindnet."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """Test ``explain`` on a node that reaches only some pods through its default route."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

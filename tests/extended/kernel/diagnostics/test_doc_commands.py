@@ -1,7 +1,5 @@
 """Run the commands shown in the README and docs on a node with an agent and a fake API server."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Test ``onenth explain`` on a node. test_probes.py covers the faults that probes find."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Test ``onenth explain`` on addresses that are closed although their Service has rules."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Test ``onenth explain`` on a node managed by a real kube-proxy, whose rules it doesn't read."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

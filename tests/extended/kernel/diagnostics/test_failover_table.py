@@ -7,8 +7,6 @@ endpoints that it has *ejected*: taken out of rotation because their node is unr
 the previous ones. A *finding* is a problem that ``verify`` reports.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

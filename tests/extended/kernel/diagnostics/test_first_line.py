@@ -4,8 +4,6 @@ The scene is that of ``test_probe_matrix.py``: the pod ``client`` is on n1, and 
 has the endpoints web-a on n2 and web-b on n3.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

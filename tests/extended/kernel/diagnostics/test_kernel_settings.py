@@ -4,8 +4,6 @@ A typical test breaks the node, confirms that real connections fail, and then ch
 suggested fix makes them work again. A *finding* is a problem that ``verify`` reports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -5,8 +5,6 @@ port and current slot in an nftables map, the *endpoint map*. Each of these maps
 ``PORTS_PER_MAP`` Service ports.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family

@@ -4,8 +4,6 @@ The rules are loaded into the kernel and listed with nft, which often prints the
 how they were written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ and the endpoints web-a on n2 and web-b on n3. ``ext`` is a host outside the clu
 switch between the nodes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest

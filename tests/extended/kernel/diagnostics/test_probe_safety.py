@@ -1,7 +1,5 @@
 """Test that probes leave other traffic alone, and cope with kills, limits and each other."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

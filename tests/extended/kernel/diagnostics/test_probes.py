@@ -4,8 +4,6 @@ The pod ``client`` is on n1, and so is ``host``, which uses the node's network. 
 has a node port, and its only endpoint is web-a on n2. ``ext`` is a host outside the cluster.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Test what the readers behind ``top`` and ``explain`` find in real rules, in every backend."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

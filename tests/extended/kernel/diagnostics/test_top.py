@@ -4,8 +4,6 @@ The ``node`` fixture has the iptables rules for default/web, a dual-stack Servic
 endpoints whose cluster IPs are ``VIPS``. No agent is running.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -4,8 +4,6 @@ An agent normally repairs *drift* (another program's change to its rules) within
 tests therefore use one whose own checks are disabled, which leaves the drift to the full audit.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import signal

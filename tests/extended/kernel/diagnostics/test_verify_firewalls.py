@@ -3,8 +3,6 @@
 ``verify`` distinguishes *findings*, which make it fail, from inconclusive probes, which don't.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -3,8 +3,6 @@
 The firewall runs on node n2, which has one of shop/web's two pods. The client is on n1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A high-latency link between two namespaces, built on TUN devices so that netem isn't needed."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import fcntl

@@ -13,8 +13,6 @@ outside the Service, so that a connection can only succeed if it is steered. ``t
 describes the nftables sets that they fill and inspect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

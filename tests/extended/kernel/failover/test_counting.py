@@ -4,8 +4,6 @@ Each function registered with ``scenarios`` is a test case, and those that share
 concurrently. Each Service has a namespace of its own, so that none reaches a limit on series.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import time

@@ -8,8 +8,6 @@ PROBATION state: it gets traffic, but is ejected again if none of its pods respo
 Each remote node is simulated by an IP on the loopback interface. Deleting the IP kills the node.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from typing import TYPE_CHECKING

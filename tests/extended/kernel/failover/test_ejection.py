@@ -12,8 +12,6 @@ Each function registered with a ``Scenarios`` object is a test case, and those t
 run concurrently. Timing is covered by tests/unit/failover/test_node_detector.py.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from typing import TYPE_CHECKING, Any

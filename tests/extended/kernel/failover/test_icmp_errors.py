@@ -9,8 +9,6 @@ Each function registered with a ``Scenarios`` object is a test case, and those t
 run concurrently.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

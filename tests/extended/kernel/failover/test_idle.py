@@ -4,8 +4,6 @@ A thread's ``step`` returns the seconds until its next poll, or None to sleep un
 timer ends that sleep, so any step that follows it is a direct result of the change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A *raised* Service has the annotation ``onenth.dev/failover: full``. A *sticky* 
 affinity. The Services in a scenario share their endpoints, so that each could affect the others.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ The ``without()`` helper simulates such a kernel. In test names, "timeouts" are 
 policies, which failover needs in order to retry an unanswered SYN on another endpoint.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ These are black-box tests. They assume nothing about the failover rules, and cou
 measuring time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ and TCP connections), and *restores* it when it replies again. These tests affec
 so each starts its own.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Nothing listens in the tests' network namespace, so every reply comes from the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from typing import TYPE_CHECKING

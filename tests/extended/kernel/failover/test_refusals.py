@@ -12,8 +12,6 @@ Each function registered with a ``Scenarios`` object is a test case, and those t
 run concurrently. The scenarios count SYNs, and leave latency measurements to ``make bench``.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from typing import TYPE_CHECKING, Any

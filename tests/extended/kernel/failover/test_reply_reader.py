@@ -1,7 +1,5 @@
 """Tests for reading the endpoints that the failover table has recorded as unresponsive."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

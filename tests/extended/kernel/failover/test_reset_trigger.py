@@ -1,7 +1,5 @@
 """Test sending raw TCP segments on a link where no neighbor replies to ARP."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.resetter import trigger_reset

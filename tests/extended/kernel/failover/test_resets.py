@@ -5,8 +5,6 @@ expects a connection to survive also has a connection that must be reset, and wa
 ``tests/unit/failover`` covers the exact timing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

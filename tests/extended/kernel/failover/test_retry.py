@@ -12,8 +12,6 @@ Each function registered with a ``Scenarios`` object is a test case, and those t
 run concurrently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

@@ -9,8 +9,6 @@ The *level* is the value of ``--failover``. ``none`` disables failover, and ``re
 retries. With ``eject``, the agent also stops using the endpoints of dead nodes.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

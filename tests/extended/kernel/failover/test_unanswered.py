@@ -3,8 +3,6 @@
 The cleaner deletes the conntrack entries of SYNs that the removed endpoint hasn't answered.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.table import fast_open_connections

@@ -5,8 +5,6 @@ cluster (a ``Scene``) and modifies it. The test sets up that cluster, confirms t
 connections, and then checks the plugin's diagnosis.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Each row modifies a ``Scene``, which describes three nodes on a VXLAN overlay. A
 every node, and real connections prove that the Service shop/web works.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, NamedTuple
 

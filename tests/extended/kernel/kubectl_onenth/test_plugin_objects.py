@@ -4,8 +4,6 @@ The nodes don't read the objects, so the plugin makes the comparison. These test
 whose rules reveal the least about a Service.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

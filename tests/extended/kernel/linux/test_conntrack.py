@@ -5,9 +5,8 @@ after DNAT. In a test client's results, ``answers`` maps each pod's name to the 
 from it.
 """
 
-from __future__ import annotations
-
 import dataclasses
+import itertools
 import socket
 from collections import Counter
 from functools import partial
@@ -19,7 +18,6 @@ from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
 from agent.linux import conntrack
 from agent.linux.sysctl import read_int
-from agent.text import batched
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import add_flows, flows
 from tests.support.wait import until
@@ -264,7 +262,10 @@ def test_thousands_of_entries_are_read_and_deleted(namespace: Namespace) -> None
 
     def clean() -> list[int]:
         entries = conntrack.connections(Family.V4, "udp")
-        return [conntrack.delete(Family.V4, batch) for batch in batched(entries, 200)]
+        return [
+            conntrack.delete(Family.V4, batch)
+            for batch in itertools.batched(entries, 200, strict=False)
+        ]
 
     assert namespace.call(clean) == [200] * 25
     assert namespace.call(lambda: list(conntrack.connections(Family.V4))) == []

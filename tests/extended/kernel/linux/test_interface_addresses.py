@@ -1,7 +1,5 @@
 """Tests for reading the IP addresses of a node from the kernel."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.local_ips import LocalIPs

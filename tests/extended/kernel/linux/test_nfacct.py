@@ -1,7 +1,5 @@
 """Tests for creating and reading nfacct packet counters over netlink."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

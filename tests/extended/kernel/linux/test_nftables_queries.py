@@ -1,7 +1,5 @@
 """Tests for looking up nftables tables and reading named counters over netlink."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for reading and writing nftables set elements over netlink, cross-checked with ``nft``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

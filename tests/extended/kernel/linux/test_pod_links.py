@@ -1,7 +1,5 @@
 """Tests for finding pods at the other end of the node's links."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """Tests for route lookups against a real kernel's routing table."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

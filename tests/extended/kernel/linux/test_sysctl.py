@@ -1,7 +1,5 @@
 """Tests for writing conntrack sysctls from inside a network namespace."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

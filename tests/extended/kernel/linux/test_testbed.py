@@ -4,8 +4,6 @@ Test clients return a ``Tally``, which counts connections by responding pod (``a
 source IP that the server saw (``peers``), and by error (``failures``).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

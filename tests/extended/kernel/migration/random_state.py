@@ -1,7 +1,5 @@
 """Generate random Services, for comparing onenth's rules with kube-proxy's."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from agent.addresses import Family

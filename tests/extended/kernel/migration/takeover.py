@@ -1,7 +1,5 @@
 """Helpers for tests in which onenth replaces kube-proxy on a node and cleans up after it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from pyroute2 import IPRoute, IPSet

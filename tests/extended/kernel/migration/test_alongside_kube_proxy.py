@@ -1,7 +1,5 @@
 """Test that an agent leaves a node alone while a real kube-proxy serves it."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Test that ``onenth cleanup`` removes only proxy rules, in each iptables backend and IP family."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from typing import TYPE_CHECKING

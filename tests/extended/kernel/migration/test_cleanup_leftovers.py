@@ -1,7 +1,5 @@
 """Test ``onenth cleanup --leftovers`` on a node that kube-proxy serves."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sys

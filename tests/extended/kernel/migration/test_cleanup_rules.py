@@ -1,7 +1,5 @@
 """Test ``clean``, the function behind ``onenth cleanup``, against both iptables backends."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

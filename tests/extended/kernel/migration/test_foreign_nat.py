@@ -3,8 +3,6 @@
 This must hold in both of onenth's proxy modes, iptables and nftables.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -3,8 +3,6 @@
 docs/differences.md summarizes the differences.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

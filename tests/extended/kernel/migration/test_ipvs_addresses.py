@@ -5,8 +5,6 @@ to these IPs, replies to ARP requests for them, and lets processes bind to them.
 the interface themselves, so they don't need IPVS in the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import TYPE_CHECKING

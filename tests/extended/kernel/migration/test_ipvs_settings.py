@@ -4,8 +4,6 @@ onenth has no ipvs mode. It uses nftables mode instead, or falls back to iptable
 IPVS scheduler to one of its own load balancing algorithms.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

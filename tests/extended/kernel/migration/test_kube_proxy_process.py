@@ -1,7 +1,5 @@
 """Check that an unprivileged process can't pose as kube-proxy."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -4,8 +4,6 @@ Leftovers are the tables, chains, IP sets and interface that remain after kube-p
 tests create them by hand instead of running kube-proxy.
 """
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ exercises partial syncs. After each state, their iptables-save output is compare
 states come from ``tests/parity/recorded``, and the rest are random dual-stack Services.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

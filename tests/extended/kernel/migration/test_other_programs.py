@@ -4,8 +4,6 @@ Calico auto-detects nftables by looking for a chain in the ``kube-proxy`` table.
 keeps an empty chain there, called the *marker*.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

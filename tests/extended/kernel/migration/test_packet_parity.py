@@ -3,8 +3,6 @@
 This confirms that the behavior which those tests expect of onenth is kube-proxy's.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

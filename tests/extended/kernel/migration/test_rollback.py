@@ -3,8 +3,6 @@
 The command waits until kube-proxy has taken over the node, and only then removes onenth's rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@ The intentional differences between the two proxies are listed in
 docs/differences.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

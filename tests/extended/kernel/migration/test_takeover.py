@@ -5,8 +5,6 @@ many Services, onenth splits chains such as KUBE-SERVICES into a *dispatch tree*
 chains, whereas kube-proxy keeps a flat list.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test polls and full audits on a real table, whose form differs from how rules are written."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -4,8 +4,6 @@
 backends ``"nft"`` and ``"legacy"`` select iptables mode, with iptables-nft or iptables-legacy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

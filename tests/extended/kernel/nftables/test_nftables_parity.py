@@ -9,8 +9,6 @@ To make the outcomes exact, both tables get ``numgen inc`` in place of ``numgen 
 endpoints, any n consecutive packets then take each possible path once.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

@@ -4,8 +4,6 @@ Each endpoint gets a rule with its own hash seed. Of n rules, rule i (counting f
 ``jhash ip saddr mod (n - i)`` is 0.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

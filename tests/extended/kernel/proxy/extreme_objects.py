@@ -5,8 +5,6 @@ The fields come from a real API server's OpenAPI schema. Tests start from an ``o
 and the agent must cope with the rest.
 """
 
-from __future__ import annotations
-
 import copy
 import ipaddress
 import itertools

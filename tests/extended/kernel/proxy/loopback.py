@@ -1,7 +1,5 @@
 """Let a testbed's client send packets to the node's loopback address."""
 
-from __future__ import annotations
-
 from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 
 

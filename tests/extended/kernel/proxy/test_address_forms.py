@@ -4,8 +4,6 @@ For example, they print ``::102:304`` as ``::1.2.3.4``, and nft can merge adjace
 onenth reads the rules back, it must not mistake this for *drift* (a change by another program).
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ and ``test_algorithms`` reports their results. All of them run in nftables mode,
 ``everywhere=True`` also run on iptables-nft.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

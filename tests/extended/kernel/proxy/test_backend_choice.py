@@ -5,8 +5,6 @@ KUBE-KUBELET-CANARY. onenth follows the hint, and refuses to start if the other 
 rules.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -4,8 +4,6 @@ This happens when an API server's machine fails behind a load balancer: open con
 receiving packets, while new connections reach another server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import TYPE_CHECKING

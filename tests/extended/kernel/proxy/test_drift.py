@@ -3,8 +3,6 @@
 Each test runs one agent through several changes, but too few for its repairs to back off much.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

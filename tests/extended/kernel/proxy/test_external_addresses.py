@@ -1,7 +1,5 @@
 """Tests with real packets for what external IPs and load balancer IPs must keep closed."""
 
-from __future__ import annotations
-
 import socket
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ iptables-nft can't print these *foreign* rules, yet onenth still has to read its
 same tables.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

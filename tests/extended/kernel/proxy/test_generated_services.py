@@ -3,8 +3,6 @@
 ``make fuzz`` runs the same generator at full scale, and also measures delays and costs.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 

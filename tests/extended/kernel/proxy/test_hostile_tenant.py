@@ -5,8 +5,6 @@ Objects go through a real kube-apiserver, so the agent only sees what passes its
 them is tested by default; set ``ALL_EXTREMES=1`` to test them all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

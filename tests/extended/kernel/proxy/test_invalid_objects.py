@@ -1,7 +1,5 @@
 """Tests that a running agent keeps invalid API objects from affecting valid Services."""
 
-from __future__ import annotations
-
 import copy
 import re
 from typing import TYPE_CHECKING, Any

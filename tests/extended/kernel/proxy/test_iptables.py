@@ -1,7 +1,5 @@
 """Tests for the ``Iptables`` wrapper against the real binaries of the nft and legacy backends."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import threading

@@ -5,8 +5,6 @@ wraps the iptables binaries so that a test can stall or fail a restore whose inp
 pattern. An *audit* is the agent's periodic check that the kernel still has the rules it applied.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ Rewriting a chain resets its round-robin counters. To avoid favoring one endpoin
 derived from hashes of fixed inputs, so these tests are deterministic.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from typing import TYPE_CHECKING

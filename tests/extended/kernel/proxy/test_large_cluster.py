@@ -4,8 +4,6 @@ At that size, the agent omits comments from per-endpoint rules. With iptables-nf
 full sync into several transactions.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from typing import TYPE_CHECKING

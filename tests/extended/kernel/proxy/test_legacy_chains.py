@@ -1,7 +1,5 @@
 """Tests for listing iptables-legacy chains with python-iptables, and for its fallback."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Node ports on 127.0.0.1 need this sysctl, but it also lets neighboring hosts rea
 listens on loopback (CVE-2020-8558). Both the agent and the ``onenth init`` command can set it.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

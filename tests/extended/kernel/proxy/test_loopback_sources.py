@@ -1,7 +1,5 @@
 """Test that a neighbor can't use the node's loopback addresses while route_localnet is on."""
 
-from __future__ import annotations
-
 import select
 import socket
 from typing import TYPE_CHECKING, Any

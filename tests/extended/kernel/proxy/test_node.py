@@ -4,8 +4,6 @@ Node ports on 127.0.0.1 need the route_localnet sysctl, which also exposes loopb
 neighboring hosts (CVE-2020-8558). The agent adds a firewall rule to block those hosts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import TYPE_CHECKING

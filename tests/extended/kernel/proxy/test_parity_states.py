@@ -4,8 +4,6 @@ A case is a cluster state (Services, EndpointSlices and node configuration) with
 which are either handwritten or recorded from a real kube-proxy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

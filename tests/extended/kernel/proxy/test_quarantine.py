@@ -3,8 +3,6 @@
 To make the kernel reject rules, the tests delete an nfacct counter that node port rules refer to.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

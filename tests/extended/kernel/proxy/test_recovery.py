@@ -1,7 +1,5 @@
 """Test that rules which iptables can't print, and settings that it rejects, cause no outage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

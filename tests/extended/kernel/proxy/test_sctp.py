@@ -1,7 +1,5 @@
 """Test SCTP Services with raw packets, which doesn't require SCTP sockets."""
 
-from __future__ import annotations
-
 import socket
 from typing import TYPE_CHECKING
 

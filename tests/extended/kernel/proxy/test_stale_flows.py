@@ -7,8 +7,6 @@ therefore stays on its old endpoint until the agent deletes the flow's conntrack
 ``number`` argument, which lets tests that share a cluster use different addresses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

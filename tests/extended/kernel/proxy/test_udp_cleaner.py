@@ -1,7 +1,5 @@
 """Test which UDP flows count as stale, with real conntrack entries but without an agent."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 

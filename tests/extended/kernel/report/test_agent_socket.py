@@ -1,7 +1,5 @@
 """Check that an unprivileged process can't pose as the onenth agent."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tests the agent's health endpoints, metrics, logs and Events, and health check node ports."""
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import TYPE_CHECKING

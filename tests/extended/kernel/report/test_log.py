@@ -1,7 +1,5 @@
 """Test what a running agent logs about a sync."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.netns.running import NFTABLES

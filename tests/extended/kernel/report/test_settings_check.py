@@ -3,8 +3,6 @@
 The problems lie outside the Service rules: sysctls, missing routes, kernel limits and Cilium.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Test who can read the agent's status, with each kind of metrics address."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Test the agent's /statusz web page and its connection counts, on a node with real traffic."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Helpers for testing ``ApiSource``, the agent's list/watch client, against the fake API server."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Fixtures for testing the agent's Kubernetes client against a fake API server."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A TCP relay that stands in for the network or a load balancer between a client and a server."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

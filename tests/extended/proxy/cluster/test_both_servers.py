@@ -4,8 +4,6 @@ This keeps the fake realistic: if the two behave differently, fix the fake. "The
 agent's list-and-watch loop, ``ApiSource``, and "version" means ``resourceVersion``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

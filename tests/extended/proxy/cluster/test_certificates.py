@@ -4,8 +4,6 @@ Users expect the agent, which relies on OpenSSL, to trust the same certificates 
 as kubectl. Where OpenSSL is stricter, the error must explain why.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -47,10 +45,10 @@ _UNUSUAL_CAUSES = {
 
 
 def _installed_pythons() -> Iterator[str]:
-    """Yield one interpreter for each Python version from 3.11 on that is on PATH or in pyenv."""
+    """Yield one interpreter for each Python version that is supported, from PATH or pyenv."""
     directories = [Path(directory) for directory in os.get_exec_path()]
     directories += Path.home().glob(".pyenv/versions/*/bin")
-    for minor in range(11, 30):
+    for minor in range(14, 30):
         for directory in directories:
             program = directory / f"python3.{minor}"
             # Skip pyenv's shims, which exist even for inactive versions but fail to run them.

@@ -1,7 +1,5 @@
 """Tests for the API client's configuration, authentication, TLS, proxy support and errors."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests for loading the agent's API credentials, and for reloading them after they are rotated."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the agent's Kubernetes Events, on a real API server and with the manifest's role."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import TYPE_CHECKING, Any

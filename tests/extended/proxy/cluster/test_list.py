@@ -4,8 +4,6 @@ The ``source`` fixture starts one against a fake API server, and returns it with
 collects its events. The agent's own Node is named "here".
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Any
 

@@ -7,8 +7,6 @@ EndpointSlices, so the number of requests must stay bounded.
 ``test_both_servers.py`` covers the Table response of a real API server.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

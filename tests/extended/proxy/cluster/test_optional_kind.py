@@ -1,7 +1,5 @@
 """Tests for watching ServiceCIDRs, an optional kind that the agent can work without."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

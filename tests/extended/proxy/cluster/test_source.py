@@ -1,7 +1,5 @@
 """Tests for shutdown, crash reporting and metrics in ``ApiSource``, the list-and-watch loop."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ is 1.5 times the previous one, up to ``backoff_cap``.
 The ``observer`` fixture records the requests made, and the reason that each watch ended.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import TYPE_CHECKING, Any
@@ -426,7 +424,7 @@ def test_rejected_watch_causes_a_relist_unless_it_was_throttled(
 def test_watch_resumes_without_relisting_after_a_connection_reset(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
-    """With TLS, Python 3.11 reports a TCP RST as EOF and 3.13 as a reset. Both must be handled."""
+    """With TLS, a TCP RST shows as EOF or as a reset, depending on the build of Python."""
     _, sink = source()
     sink.wait(lambda: Kind.SERVICE in observer.started)
     server.cut(reset=True)

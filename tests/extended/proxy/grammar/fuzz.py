@@ -8,8 +8,6 @@ line that ``tests.extended.proxy.grammar.grammar`` doesn't allow. The input is t
 ``crash-...``, and ``python -m tests.extended.proxy.grammar.fuzz FILE`` replays it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

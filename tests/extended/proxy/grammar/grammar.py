@@ -11,8 +11,6 @@ the hashes in its chain names must belong to the Service port named in its comme
 that no Service can add rules to, or jump to, another Service's chains.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import hashlib

@@ -4,8 +4,6 @@ Bad values are mixed with valid ones. Otherwise, nearly every object would fail 
 validation check and never exercise the later ones.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

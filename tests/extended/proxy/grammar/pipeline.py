@@ -8,8 +8,6 @@ Like the agent, this module catches only the errors that the decoders are meant 
 input. Any other exception fails the test, because it would crash the agent.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -101,7 +99,7 @@ class Pipeline:
         """Feed in one line of a watch stream. Return False if it is malformed or an API error."""
         try:
             found = read_line(kind, raw)
-        except (MalformedResponseError, StatusError):
+        except MalformedResponseError, StatusError:
             return False
         self._sync_and_check([] if found.event is None else [found.event])
         return True

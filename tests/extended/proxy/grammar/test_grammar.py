@@ -5,8 +5,6 @@ first tests check the grammar itself. The others feed objects to a ``Pipeline``,
 agent's controller against a fake kernel and fails if a rule doesn't match the grammar.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that malicious or malformed API objects can't break other Services or flood the logs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

@@ -5,8 +5,6 @@
 agent as raw JSON, and records the iptables rules in a fake kernel.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that bisection finds exactly the items that the kernel rejects, in few attempts."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

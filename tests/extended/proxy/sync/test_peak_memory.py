@@ -1,7 +1,5 @@
 """Test how much memory the agent needs for the largest Services that it accepts."""
 
-from __future__ import annotations
-
 import ipaddress
 import tracemalloc
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ as DNAT to an endpoint, or a drop) must be the one from either before or after t
 the exceptions described in ``check_packets``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -3,8 +3,6 @@
 Node ``a`` sends the probes. The endpoints are ``NEAR``, on that node, and ``FAR``, on ``b``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Test which clients and destinations the matrix has, and how its probes are aimed and limited."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

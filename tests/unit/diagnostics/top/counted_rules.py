@@ -1,7 +1,5 @@
 """Build ``iptables-save -c`` output with chosen packet counts for a Service's endpoints."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved

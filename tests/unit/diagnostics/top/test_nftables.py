@@ -5,8 +5,6 @@ balancing sent to each endpoint. The rest count those that session affinity sent
 always zero in these tests.
 """
 
-from __future__ import annotations
-
 from agent.diagnostics.readers.nftables import Table, read_counters
 
 ONENTH = """table ip onenth {

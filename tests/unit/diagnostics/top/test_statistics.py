@@ -8,8 +8,6 @@ load balancing sent to each endpoint. The rest count those that session affinity
 (*affinity hits*).
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

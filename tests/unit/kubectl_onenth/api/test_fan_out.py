@@ -1,7 +1,5 @@
 """Test ``fan_out``, which runs calls in parallel with a timeout, at most ``bound`` at a time."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Test reading the comment of an nftables rule."""
 
-from __future__ import annotations
-
 from agent.linux.nft.chain import comment_of
 
 

@@ -1,7 +1,5 @@
 """Test parsing the output of ``nft list``, and normalizing rules so that they can be compared."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.linux.nft.listing import Listing, canonical

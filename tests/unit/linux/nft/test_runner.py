@@ -1,7 +1,5 @@
 """Test how ``NftRunner`` classifies and explains failures of nft(8)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

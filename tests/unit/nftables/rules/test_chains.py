@@ -7,8 +7,6 @@ cluster. Under a Local traffic policy, slots 10000, 10001, ... list those on thi
 The expected rules are written by hand.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

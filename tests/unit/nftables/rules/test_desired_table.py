@@ -6,8 +6,6 @@ A *full sync* rewrites the whole table. To test incremental updates instead, the
 With session affinity, each endpoint has an *affinity set*, which holds its clients' IPs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

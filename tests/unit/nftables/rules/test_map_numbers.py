@@ -3,8 +3,6 @@
 A map gets slower to write as more ports share it, so each holds at most ``PORTS_PER_MAP`` ports.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from agent.nftables.rules.map_numbers import PORTS_PER_MAP, MapNumbers

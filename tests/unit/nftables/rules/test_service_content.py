@@ -13,8 +13,6 @@ Some Service ports, such as those with session affinity, get their own chains in
 ``everywhere-*`` chain picks among all endpoints, and ``here-*`` among those on this node.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the rule order and hash seeds of the source-hash algorithm in nftables mode."""
 
-from __future__ import annotations
-
 from agent.nftables.rules.source_hash import hash_seeds
 
 

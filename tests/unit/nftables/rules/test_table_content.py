@@ -6,8 +6,6 @@ random, and looks up its endpoint in the ``tcp-endpoints`` map. The expected com
 out by hand.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.nftables.rules.service_content import assign_slots

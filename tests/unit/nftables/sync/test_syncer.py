@@ -1,7 +1,5 @@
 """Test how ``NftablesSyncer`` applies rules and recovers from errors, using a fake kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Tests for building and rate-limiting the Kubernetes Events that the agent posts."""
 
-from __future__ import annotations
-
 import datetime as dt
 import queue
 import re

@@ -3,8 +3,6 @@
 An "entry" is one item of the comma-separated NO_PROXY environment variable.
 """
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests for parsing a YAML or JSON manifest file into Kubernetes objects."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

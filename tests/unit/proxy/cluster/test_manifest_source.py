@@ -5,8 +5,6 @@ a "list" is a ``ListReplaced`` event. It holds all valid objects of one kind (Se
 or Node), and reports any errors in its ``rejected`` field.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

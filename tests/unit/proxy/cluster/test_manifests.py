@@ -1,7 +1,5 @@
 """Tests for merging parsed manifest objects and reporting those that produce no proxy rules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for decoding Services, EndpointSlices and Nodes from untrusted API JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for decoding the API server's streamed list responses and watch events."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 

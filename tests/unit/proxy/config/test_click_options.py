@@ -1,7 +1,5 @@
 """Tests for exposing settings as Click options, and for parsing and formatting their values."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

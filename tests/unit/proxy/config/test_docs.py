@@ -4,8 +4,6 @@ This module also generates the sections between the ``BEGIN`` and ``END`` marker
 run these tests with ``UPDATE_DOCS=1``.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that external IPs, node ports on 127.0.0.1 and names in public metrics are opt-in."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tests for kube-proxy's feature gates, of which only ``AllowServiceExternalIPs`` has an effect."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -4,8 +4,6 @@ onenth has no ipvs mode, and uses nftables mode instead. The "fallback" is the t
 iptables mode, for nodes that can't run nftables mode.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """Tests for merging and validating settings from flags, environment variables and a file."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tests for configuration files as editors and shells leave them: empty, re-encoded or mistyped."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A value that the operator sets must be applied, rejected, or listed with an expl
 ``LoadedConfig.ignored``.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """Tests for how the conntrack cleaners retry. Real entries are covered by the kernel tests."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 

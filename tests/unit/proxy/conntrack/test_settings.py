@@ -1,7 +1,5 @@
 """Tests for the size of the conntrack table and its timeouts."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Generate a "cascade": the iptables rules that are tried in turn to select an endpoint."""
 
-from __future__ import annotations
-
 from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.rules.service_chains import compile_port

@@ -5,8 +5,6 @@ node ports), then external IPs. Ties go to the oldest Service, then to the first
 keeps its other addresses, and the conflict is reported as one of its problems.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

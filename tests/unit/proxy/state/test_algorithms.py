@@ -1,7 +1,5 @@
 """Tests for choosing a Service's load balancing algorithm from its annotation or the default."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.proxy.state.algorithms import AlgorithmPolicy, choose_algorithm

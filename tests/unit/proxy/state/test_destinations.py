@@ -10,8 +10,6 @@ Each entry has three lists of the port's endpoints:
 ``A`` to ``D`` are endpoint IPs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -4,8 +4,6 @@ Ejection is skipped for a Service port if it would leave the port with no endpoi
 terminating ones. ``A`` to ``D`` are endpoint IPs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

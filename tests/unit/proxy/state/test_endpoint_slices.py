@@ -3,8 +3,6 @@
 An invalid part of a slice is skipped and reported to the user as a *problem*.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that ``loadBalancerSourceRanges`` fails closed, and that the Service's owner is told."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

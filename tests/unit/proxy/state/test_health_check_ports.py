@@ -3,8 +3,6 @@
 ``HealthCheckPortState.services`` maps each Service to ``(port, number of local ready endpoints)``.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

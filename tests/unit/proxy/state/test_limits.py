@@ -5,8 +5,6 @@ example, the endpoint limit of 10,000 allows a Service with two ports to have 5,
 part of a Service within the limits is served, and the excess is reported as a problem.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from typing import TYPE_CHECKING, Any

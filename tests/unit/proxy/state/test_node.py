@@ -4,8 +4,6 @@
 on the host. They are combined with ``NodeSettings`` into one ``NodeConfig`` per IP family.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ An EndpointSlice's ``last-change-trigger-time`` annotation says when the Pod or 
 agent buffers these times until the next successful sync.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that Services leave the kubelet's, the agent's and the API server's ports alone."""
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING, Any
 

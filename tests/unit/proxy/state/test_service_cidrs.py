@@ -4,8 +4,6 @@ The agent drops packets to unallocated IPs in a ServiceCIDR. It therefore ignore
 large, or that overlaps a node or pod network.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

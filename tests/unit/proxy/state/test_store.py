@@ -9,8 +9,6 @@ that changed after the last generation it processed. ``forget(synced)`` discards
 deletions have left empty, once all readers have seen them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

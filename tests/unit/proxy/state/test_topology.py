@@ -6,8 +6,6 @@ still serving. An endpoint is *usable* if it is ready or draining. ``Selection.u
 the Service port has a usable endpoint anywhere in the cluster.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

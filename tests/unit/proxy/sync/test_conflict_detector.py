@@ -3,8 +3,6 @@
 Every 30 seconds, an *audit* checks the kernel for *drift* from the rules that were last applied.
 """
 
-from __future__ import annotations
-
 from agent.proxy.sync.events import ConflictChanged
 from agent.proxy.sync.takeover import ConflictDetector
 from tests.support import decoded as cluster

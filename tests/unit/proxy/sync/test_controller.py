@@ -7,8 +7,6 @@ A *rejected* object is one that could not be decoded.
 events that the controller reports, and ``harness.restores()`` counts writes to the nat table.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ Failover *ejects* the endpoints of an unreachable node, which means treating the
 ``A``, ``B`` and ``C`` are IPv4 endpoint IPs. ``harness.restores()`` counts iptables-restore calls.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.daemon.shutdown import StoppedError

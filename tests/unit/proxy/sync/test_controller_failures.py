@@ -5,8 +5,6 @@
 seconds skipped. ``harness.notes`` records the events that the controller reports.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

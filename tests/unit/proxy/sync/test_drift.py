@@ -1,7 +1,5 @@
 """Tests for how much an audit checks, and when the checks of an nftables table run."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Check that the main loop lets go of API objects once they are deleted."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests for a long IPv6 sync, which pauses between its transactions for IPv4's changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.proxy.cluster.objects import Kind

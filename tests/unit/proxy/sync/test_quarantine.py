@@ -5,8 +5,6 @@ for another attempt after a delay, or as soon as it changes. ``release`` takes t
 changed Services and returns those of the released ones.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

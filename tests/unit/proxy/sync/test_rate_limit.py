@@ -1,7 +1,5 @@
 """Tests for the token bucket rate limiter."""
 
-from __future__ import annotations
-
 from agent.proxy.sync.rate_limit import RateLimit
 from tests.support.clock import Clock
 

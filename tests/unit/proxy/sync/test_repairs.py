@@ -1,7 +1,5 @@
 """Tests for promptly repairing drift, for the backoff, and for reporting a conflict."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.proxy.sync.events import Audited, ConflictChanged, DestinationsChanged, Synced

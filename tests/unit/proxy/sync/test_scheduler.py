@@ -7,8 +7,6 @@ idle node also builds up one second of *burst credit*, which is spent to shorten
 By default, an audit is due every 30 s.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

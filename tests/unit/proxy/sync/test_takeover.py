@@ -4,8 +4,6 @@ The agent removes them after its first successful sync, and checks again in the 
 every 30 seconds. If they reappear, the other proxy is still running, which is a *conflict*.
 """
 
-from __future__ import annotations
-
 from agent.addresses import Family
 from agent.proxy.sync.events import ConflictChanged, LeftoversRemoved, TakeoverFailed
 from tests.support import decoded as cluster

@@ -4,8 +4,6 @@ These tests use a fake kernel, because the conntrack limit and the loaded module
 host and can't be changed in a network namespace. A *finding* is a problem that a check reports.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.addresses import Family

@@ -1,7 +1,5 @@
 """Tests for when the agent asks the kernel whether the node has Service rules."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -4,8 +4,6 @@ The goal is that a flooding client can't lock out a health probe. The pool accep
 connections in batches called *rounds*, which these tests run by hand on real sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

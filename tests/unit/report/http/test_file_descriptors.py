@@ -3,8 +3,6 @@
 Descriptors below 1,024 are reserved for other uses, as long as the open file limit allows it.
 """
 
-from __future__ import annotations
-
 import resource
 import socket
 from typing import TYPE_CHECKING

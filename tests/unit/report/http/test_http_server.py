@@ -1,7 +1,5 @@
 """Test the HTTP server behind the health and metrics endpoints, using real sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import gzip

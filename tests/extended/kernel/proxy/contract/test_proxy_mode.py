@@ -8,13 +8,11 @@ The tests use the real binaries and kernel, in a network namespace. The five sam
 ``shop/web`` (10.96.0.1, three endpoints) and ``shop/empty`` (10.96.0.4, no endpoints).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math
 import threading
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
     from agent.proxy.sync.drift import Drift
     from agent.proxy.sync.family_syncer import SyncResult
 
-T = TypeVar("T")
 V4 = Family.V4
 NODE_IP = "192.0.2.10"
 POD_IP = "10.64.9.9"
@@ -82,7 +79,7 @@ class Node:
             )
         )
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Run ``function`` inside the node's network namespace."""
         return self.namespace.call(function)
 

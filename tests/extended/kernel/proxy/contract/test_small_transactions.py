@@ -7,8 +7,6 @@ Only the rejection is simulated, using the real binaries' error message and a lo
 Everything else goes to the real kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Test the agent alongside the reference CNI plugins, which write iptables rules for each pod."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 The pod network is routed, so each firewall sees the pods' traffic rather than a tunnel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Test saving and reloading a node's rules with the real netfilter-persistent and nft."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

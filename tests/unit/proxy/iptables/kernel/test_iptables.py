@@ -3,8 +3,6 @@
 No iptables binary is run: a fake runner supplies each command's exit status and output.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

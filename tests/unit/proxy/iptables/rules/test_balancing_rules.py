@@ -4,8 +4,6 @@ The chain has one rule per endpoint. The kernel tries them in order, so each rul
 applies only to the connections that the earlier rules didn't match.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -4,8 +4,6 @@ These are the jumps from built-in chains, the jumps to KUBE-NODEPORTS, and the r
 chains such as KUBE-POSTROUTING and KUBE-FORWARD.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ A per-Service chain name ends in the first 16 characters of a base32-encoded SHA
 Service port's name, its protocol and, for a KUBE-SEP chain, the endpoint.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.proxy.iptables.rules import chain_names

@@ -9,8 +9,6 @@ unless the group has only one or two rules.
 A rule's *owner* is the Service port that it belongs to, or None for a jump to a branch.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import TYPE_CHECKING
 from unittest import mock

@@ -5,8 +5,6 @@ packet to its Service, such as KUBE-SERVICES, have one of two *layouts*: a flat 
 tree whose subchains are called *branches*.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 

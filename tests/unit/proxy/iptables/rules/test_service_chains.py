@@ -8,8 +8,6 @@ that all Services share, such as KUBE-SERVICES.
 The hashes in the expected chain names were computed independently with sha256sum and base32.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that an iptables sync keeps session affinity rules in step with endpoint readiness."""
 
-from __future__ import annotations
-
 from agent.addresses import Family
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer

@@ -1,7 +1,5 @@
 """Test how polls and audits find drift in iptables mode, and which sync repairs it."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.errors import ReadError

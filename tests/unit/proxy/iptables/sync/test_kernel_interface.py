@@ -1,7 +1,5 @@
 """Test how ``TableUpdate`` builds the input for iptables-restore."""
 
-from __future__ import annotations
-
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from tests.support.fakes.kernel import FakeKernel
 

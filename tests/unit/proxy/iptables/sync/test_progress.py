@@ -1,7 +1,5 @@
 """Tests that an iptables sync makes progress, however large the change and whatever goes wrong."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A *foreign* rule is one that belongs to another program, such as the kubelet or a firewall.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from unittest import mock
 

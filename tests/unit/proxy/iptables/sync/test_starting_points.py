@@ -9,8 +9,6 @@ With iptables-legacy (``restarts_all=True``), any write resets every counter in 
 therefore gives new starting points even to chains that haven't changed.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

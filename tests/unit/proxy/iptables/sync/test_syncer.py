@@ -1,7 +1,5 @@
 """Tests for ``IptablesSyncer`` against a fake kernel: what it writes, and how it recovers."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 iptables-save doesn't print a rule the way it was written, so comparing the text is not enough.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

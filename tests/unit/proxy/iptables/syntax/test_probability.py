@@ -4,8 +4,6 @@ The kernel stores a probability as a whole number of *steps* of 2^-31. A rule th
 endpoints has a probability of 1/n, so the endpoint count can be recovered from the steps.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.errors import ParseError

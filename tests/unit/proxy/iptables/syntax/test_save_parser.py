@@ -1,7 +1,5 @@
 """Tests for parsing a *dump*: the output of ``iptables-save``."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

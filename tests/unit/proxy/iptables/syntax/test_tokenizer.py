@@ -1,7 +1,5 @@
 """Tests for splitting iptables rules into tokens, and for quoting tokens."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.errors import ParseError

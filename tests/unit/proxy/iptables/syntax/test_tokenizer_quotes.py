@@ -3,8 +3,6 @@
 The fast path handles the common case of a rule with exactly one quoted token, usually its comment.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.errors import ParseError
