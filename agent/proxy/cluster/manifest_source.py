@@ -13,11 +13,12 @@ The public functions raise ``ManifestError`` if a path doesn't exist or can't be
 """
 
 import os
+import stat
 import sys
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -192,12 +193,16 @@ def find_files(path: Path) -> list[Path]:
     The search is recursive and skips hidden files and directories. The result is sorted by path.
     """
 
-    def fail(error: OSError) -> None:
+    def fail(error: OSError) -> NoReturn:
         raise ManifestError(f"cannot read {error.filename}: {error.strerror}") from error
 
-    if not path.is_dir():
-        if not path.exists():
-            raise ManifestError(f"{path} does not exist")
+    try:
+        mode = path.stat().st_mode
+    except FileNotFoundError:
+        raise ManifestError(f"{path} does not exist") from None
+    except OSError as error:
+        fail(error)
+    if not stat.S_ISDIR(mode):
         return [path]
     files: list[Path] = []
     for directory, directories, names in os.walk(path, onerror=fail):

@@ -96,6 +96,14 @@ def test_a_non_utf8_file_name_is_escaped_in_errors(tmp_path: Path) -> None:
     assert file.key == Key("", f"{tmp_path}/caf\\xe9.yaml")
 
 
+def test_a_path_that_cannot_be_reached_is_reported_with_the_cause(tmp_path: Path) -> None:
+    loop = tmp_path / "loop"
+    loop.symlink_to(loop)
+
+    with pytest.raises(ManifestError, match=r"cannot read .*loop: Too many levels"):
+        load([loop])
+
+
 def test_a_missing_path_is_an_error(tmp_path: Path) -> None:
     """A missing path is probably a typo, so it isn't treated as an empty directory."""
     missing = tmp_path / "nowhere"
