@@ -58,8 +58,7 @@ def status_routes(status: Callable[[str], Status]) -> dict[str, Handler]:
 
 def _loopback_only(handler: Handler) -> Handler:
     async def handle(request: web.Request) -> web.StreamResponse:
-        client = (request.remote or "").removeprefix("::ffff:")
-        if not client or not ipaddress.ip_address(client).is_loopback:
+        if not request.remote or not ipaddress.ip_address(request.remote).is_loopback:
             return text(403, "only available from localhost; use 127.0.0.1 or kubectl port-forward")
         if not _ALLOWED_HOST.fullmatch(header(request, hdrs.HOST)):
             return text(403, "Host header not allowed; use http://127.0.0.1 or http://localhost")
