@@ -6,6 +6,7 @@ concurrently. Each Service has a namespace of its own, so that none reaches a li
 
 import functools
 import itertools
+import math
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -68,12 +69,6 @@ class CountingCluster(FailoverCluster):
                 prefix = {"80/TCP": "", "80/UDP": "UDP "}[labels["service_port"]]
                 counts[prefix + labels["reason"]] = value
         return counts
-
-    def wait_for_reading(self) -> None:
-        """Return just after the agent has read the IPv4 tallies."""
-        sentinel = self.without_endpoints()
-        self.outcomes(sentinel, 1)
-        until(lambda: self.counts(sentinel), what=self.agent.recent_log, min_pause=1)
 
     def reported(self, service: Service) -> dict[str, float]:
         """Like ``counts``, but first wait for two readings, which any failure needs at most.
@@ -247,12 +242,16 @@ def long_silence_is_counted_but_for_its_last_seconds(cluster: CountingCluster) -
 
 @scenario()
 def brief_silence_is_not_reported(cluster: CountingCluster) -> None:
-    (endpoint,) = cluster.silent(1)
-    service = cluster.service([endpoint])
-    cluster.wait_for_reading()  # which leaves the most time until the one after the next
-    assert cluster.outcomes(service, COUNT, seconds=3) == {PENDING: COUNT}
-    endpoint.filter()
-    assert cluster.outcomes(service, 1) == {endpoint.ip: 1}
+    """A busy machine can be slow to end the silence, which is then no longer brief."""
+    duration = math.inf
+    while duration >= 5:  # the time between two readings
+        (endpoint,) = cluster.silent(1)
+        service = cluster.service([endpoint])
+        started = time.monotonic()
+        assert cluster.outcomes(service, COUNT, seconds=3) == {PENDING: COUNT}
+        endpoint.filter()
+        assert cluster.outcomes(service, 1) == {endpoint.ip: 1}
+        duration = time.monotonic() - started
 
     assert cluster.reported(service) == {}
 
