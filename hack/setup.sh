@@ -31,13 +31,22 @@ has() {
 python_version="$(<.python-version)"
 
 is_recent_python() {
-  "$1" -c "import sys; sys.exit(sys.version_info < (${python_version/./, }))" 2>/dev/null
+  "$1" -c "import sys; sys.exit(sys.version_info < (${python_version/./, }))" >/dev/null 2>&1
 }
 
-if [ -z "${PYTHON:-}" ] && is_recent_python "python$python_version"; then
-  export PYTHON="python$python_version"
-fi
-python="${PYTHON:-python3}"
+find_python() {
+  local name
+  for name in "python$python_version" python3 $(compgen -c python3.); do
+    if [[ $name =~ ^python[0-9.]+$ ]] && is_recent_python "$name"; then
+      echo "$name"
+      return
+    fi
+  done
+  echo python3
+}
+
+python="${PYTHON:-$(find_python)}"
+export PYTHON="$python" # for hack/uv.sh
 
 quietly() { # quietly COMMAND...: show the output only if the command fails
   "$@" >"$scratch/log" 2>&1 || {
@@ -206,7 +215,9 @@ unpack_neighbors() {
   for archive in "$scratch"/archives/*.deb; do
     dpkg-deb --fsys-tarfile "$archive" | tar --extract --keep-directory-symlink --directory "$root"
   done
-  PATH="$root/usr/bin:/usr/bin" python3 -m compileall -q "$root/usr/lib/python3" # Debian's runs them
+  if has /usr/bin/python3; then # the firewalls run on Debian's Python
+    /usr/bin/python3 -m compileall -q "$root/usr/lib/python3"
+  fi
   mv "$root" "$tools"
 }
 
@@ -253,7 +264,7 @@ require_recent_python() {
   fi
   if ! is_recent_python "$python"; then
     echo "$python is not Python $python_version or newer: install one, for example with" \
-      "\"uv python install $python_version\", and put it in PATH or set PYTHON to it" >&2
+      "\"uv python install $python_version\", and add PYTHON=/path/to/it after the make target" >&2
     exit 3
   fi
   rm -rf .venv # an older Python created it

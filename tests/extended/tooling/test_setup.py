@@ -62,6 +62,15 @@ def test_old_python_is_refused_with_the_version_to_install(tmp_path: Path) -> No
     assert done.stderr.startswith(f"{old} is not Python 3.14 or newer: install one")
 
 
+def test_newer_python_is_found_by_its_versioned_name(tmp_path: Path) -> None:
+    stub(tmp_path / "bin/python3", "exit 1")
+    stub(tmp_path / "bin/python3.19", "echo Python 3.19.0")
+
+    done = set_up_without_apt_and_gcc(tmp_path, "lint", PYTHON="")
+
+    assert "setting up .venv with Python 3.19.0" in done.stdout
+
+
 @pytest.mark.parametrize(("status", "is_kept"), [(0, True), (1, False)], ids=["recent", "old"])
 def test_virtual_environment_is_replaced_only_if_its_python_is_old(
     tmp_path: Path, status: int, *, is_kept: bool
