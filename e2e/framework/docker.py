@@ -52,11 +52,12 @@ _EMPTIED_DIRECTORIES = (
     "usr/share/doc", "usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian",
     "var/cache/apt", "var/lib/apt/lists", "var/log",
 )  # fmt: skip
-#: Removes what the official Python image doesn't have, so that the two have a similar size.
+#: Removes what the official Python image doesn't have, and puts pip where that image has it.
 _SLIM_PYTHON = """
 rm -r conda-meta share/terminfo lib/libpython3*
 find . -name __pycache__ -prune -exec rm -r {} +
 strip bin/python3 lib/python3.*/lib-dynload/*.so
+mv bin/pip* ../../usr/local/bin
 """
 _CAP_SYS_RESOURCE = 1 << 24
 
