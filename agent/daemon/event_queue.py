@@ -13,6 +13,7 @@ import time
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
+from agent import monotonic
 from agent.proxy.cluster.objects import Key, Kind, key_of
 from agent.proxy.cluster.source import Deleted, Event, ListReplaced, ObjectRejected, Upserted
 from agent.proxy.sync.events import WorkerEvent
@@ -44,6 +45,7 @@ class EventQueue:
         self._list_slot = threading.Semaphore()
         #: Events that aren't about a single API object. These take priority over ``_changes``.
         self._general: queue.SimpleQueue[QueuedEvent | _Signal] = queue.SimpleQueue()
+        self._general_added = monotonic.Event()
         #: The latest event for each object, grouped by namespace. The namespaces are in
         #: round-robin order, starting with the next one to serve.
         self._changes: OrderedDict[str, OrderedDict[tuple[Kind, Key], _Change]] = OrderedDict()
@@ -63,9 +65,9 @@ class EventQueue:
                 self._list_slot.acquire()
                 with self._changes_lock:
                     self._drop_changes(kind)  # the full listing supersedes earlier events
-                    self._general.put(event)
+                    self._put_general(event)
             case _:
-                self._general.put(event)
+                self._put_general(event)
 
     def get(self, timeout: float) -> QueuedEvent:
         """Remove and return the next event.
@@ -80,7 +82,7 @@ class EventQueue:
             with self._changes_lock:
                 if self._changes and self._general.empty():
                     return self._next_change()
-            event = self._general.get(timeout=timeout)
+            event = self._get_general(timeout)
 
         if isinstance(event, ListReplaced):
             self._list_slot.release()
@@ -102,10 +104,20 @@ class EventQueue:
         """Unblock any producers that are waiting in ``put``, so that their threads can exit."""
         self._list_slot.release(1000)
 
+    def _put_general(self, event: QueuedEvent | _Signal) -> None:
+        self._general.put(event)
+        self._general_added.set()
+
+    def _get_general(self, timeout: float) -> QueuedEvent | _Signal:
+        deadline = time.monotonic() + timeout
+        while self._general.empty() and self._general_added.wait(deadline - time.monotonic()):
+            self._general_added.clear()
+        return self._general.get_nowait()
+
     def _put_change(self, kind: Kind, key: Key, event: _Change) -> None:
         with self._changes_lock:
             if not self._changes:
-                self._general.put(_Signal.CHANGE_ADDED)
+                self._put_general(_Signal.CHANGE_ADDED)
             self._add_change(kind, key, event)
 
     def _add_change(self, kind: Kind, key: Key, event: _Change) -> None:

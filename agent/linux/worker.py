@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from agent import logs
+from agent import logs, monotonic
 from agent.backoff import backoff_delay
 from agent.errors import KernelError, as_kernel_error
 
@@ -66,8 +66,8 @@ class Worker(ABC):
     def __init__(self, name: str, failure: str) -> None:
         self._failure_event = failure
         self._failing: dict[str, tuple[float, str]] = {}  # since when, and the latest error
-        self._woken = threading.Event()
-        self._stopping = threading.Event()
+        self._woken = monotonic.Event()
+        self._stopping = monotonic.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:

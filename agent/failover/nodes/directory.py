@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent import logs
+from agent import logs, monotonic
 from agent.backoff import backoff_delay
 from agent.proxy.cluster.api_errors import MalformedResponseError
 from agent.proxy.cluster.deep_json import decode_json
@@ -106,8 +106,8 @@ class NodeDirectory:
         #: Maps each queued node name to its deadline: the round at which to list all Nodes instead.
         self._pending: dict[str, float] = {}
         self._wants_control_plane = False
-        self._woken = threading.Event()
-        self._stopping = threading.Event()
+        self._woken = monotonic.Event()
+        self._stopping = monotonic.Event()
         self._next_list_at = 0.0
 
     def start(self) -> None:

@@ -41,7 +41,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent import logs
+from agent import logs, monotonic
 from agent.backoff import backoff_delay
 from agent.proxy.cluster.api_errors import (
     StatusError,
@@ -141,7 +141,7 @@ class ApiSource:
         self.settings = settings or WatchSettings()
         self.observer = client.observer = observer or WatchObserver()
         self.rng = rng or random.Random()  # noqa: S311  jitter
-        self.stopping = threading.Event()
+        self.stopping = monotonic.Event()
         self._downstream: Callable[[Event], None]
         optional = [_OptionalReflector(self, Kind.SERVICE_CIDR)] if service_cidrs else []
         self._reflectors = (

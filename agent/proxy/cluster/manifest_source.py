@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from agent import logs
+from agent import logs, monotonic
 from agent.proxy.cluster.manifest_parser import ManifestError, ManifestObject, parse_manifest
 from agent.proxy.cluster.objects import (
     LABEL_HEADLESS,
@@ -297,7 +297,7 @@ class ManifestSource:
         self._errors: dict[Path, str] = {}  # for paths that are missing or can't be listed
         self._sent: dict[Kind, ListReplaced] = {}
         self._unused: frozenset[str] = frozenset()
-        self._stop = threading.Event()
+        self._stop = monotonic.Event()
 
     def start(self, put: Callable[[Event], None]) -> None:
         """Start polling in a background thread, which passes events to ``put``.
