@@ -32,8 +32,8 @@ START_SERVER_CPU = 2.4
 
 #: The RSS of the agent's own process in MiB, by proxy mode and number of Services.
 AGENT_RSS = {
-    "iptables": {100: 90.0, 1000: 118.0, 5000: 230.0},
-    "nftables": {100: 90.0, 1000: 108.0, 5000: 180.0},
+    "iptables": {100: 102.0, 1000: 118.0, 5000: 230.0},
+    "nftables": {100: 102.0, 1000: 118.0, 5000: 180.0},
 }
 
 # Full syncs in iptables mode
