@@ -6,7 +6,6 @@ queue keeps only the latest event for each object, and serves namespaces round-r
 """
 
 import contextlib
-import enum
 import queue
 import threading
 import time
@@ -29,10 +28,6 @@ QueuedEvent = Event | WorkerEvent | None
 _Change = Upserted | Deleted | ObjectRejected
 
 
-class _Signal(enum.Enum):
-    CHANGE_ADDED = enum.auto()  # wakes a consumer that is blocked on the general queue
-
-
 class EventQueue:
     """A multi-producer, single-consumer queue that is fair across namespaces.
 
@@ -44,12 +39,12 @@ class EventQueue:
     def __init__(self) -> None:
         self._list_slot = threading.Semaphore()
         #: Events that aren't about a single API object. These take priority over ``_changes``.
-        self._general: queue.SimpleQueue[QueuedEvent | _Signal] = queue.SimpleQueue()
-        self._general_added = monotonic.Event()
+        self._general: queue.SimpleQueue[QueuedEvent] = queue.SimpleQueue()
         #: The latest event for each object, grouped by namespace. The namespaces are in
         #: round-robin order, starting with the next one to serve.
         self._changes: OrderedDict[str, OrderedDict[tuple[Kind, Key], _Change]] = OrderedDict()
         self._changes_lock = threading.Lock()
+        self._added = monotonic.Event()
 
     def put(self, event: QueuedEvent) -> None:
         """Add an event. A signal handler may add any event that isn't about API objects.
@@ -65,9 +60,10 @@ class EventQueue:
                 self._list_slot.acquire()
                 with self._changes_lock:
                     self._drop_changes(kind)  # the full listing supersedes earlier events
-                    self._put_general(event)
+                    self._general.put(event)
             case _:
-                self._put_general(event)
+                self._general.put(event)
+        self._added.set()
 
     def get(self, timeout: float) -> QueuedEvent:
         """Remove and return the next event.
@@ -77,13 +73,16 @@ class EventQueue:
         Raises:
             queue.Empty: No event arrived within ``timeout`` seconds.
         """
-        event: QueuedEvent | _Signal = _Signal.CHANGE_ADDED
-        while event is _Signal.CHANGE_ADDED:
-            with self._changes_lock:
-                if self._changes and self._general.empty():
-                    return self._next_change()
-            event = self._get_general(timeout)
+        deadline = time.monotonic() + timeout
+        while not self._changes and self._general.empty():
+            if not self._added.wait(deadline - time.monotonic()):
+                raise queue.Empty
+            self._added.clear()
 
+        with self._changes_lock:
+            if self._general.empty():
+                return self._next_change()
+        event = self._general.get_nowait()
         if isinstance(event, ListReplaced):
             self._list_slot.release()
         return event
@@ -104,20 +103,8 @@ class EventQueue:
         """Unblock any producers that are waiting in ``put``, so that their threads can exit."""
         self._list_slot.release(1000)
 
-    def _put_general(self, event: QueuedEvent | _Signal) -> None:
-        self._general.put(event)
-        self._general_added.set()
-
-    def _get_general(self, timeout: float) -> QueuedEvent | _Signal:
-        deadline = time.monotonic() + timeout
-        while self._general.empty() and self._general_added.wait(deadline - time.monotonic()):
-            self._general_added.clear()
-        return self._general.get_nowait()
-
     def _put_change(self, kind: Kind, key: Key, event: _Change) -> None:
         with self._changes_lock:
-            if not self._changes:
-                self._put_general(_Signal.CHANGE_ADDED)
             self._add_change(kind, key, event)
 
     def _add_change(self, kind: Kind, key: Key, event: _Change) -> None:
