@@ -30,9 +30,12 @@ if TYPE_CHECKING:
 _STEP_SECONDS = 0.5
 #: Every new client takes a packet, so no set can fill up until the node has received this many.
 _PACKETS_PER_SCAN = 200
-#: The time between scans on a quiet node, and while an unused set is waiting to be released.
+#: The time between scans on a quiet node, and while an unused set is yet to be destroyed.
 _SCAN_SECONDS = 30.0
-_RETRY_SECONDS = 3.0
+_RETRY_SECONDS = 1.5
+#: How long a set outlives its last rule. iptables-save reads the rules first and looks up their
+#: sets later, so another program's dump fails if one is destroyed in between.
+_GRACE_SECONDS = 3.0
 #: How many sets to destroy before looking for crowded ones again. Each can take 20 ms.
 _SETS_PER_DESTRUCTION = 32
 
@@ -55,6 +58,7 @@ class SetKeeper(Worker):
         super().__init__("client-sets", "cannot maintain IP sets, retrying")
         self._family = family
         self._kernel = kernel
+        self._probe = client_set("probe", family)  # tests the kernel, so no rule ever keeps it
         self._is_supported: bool | None = None  # None until a Service needs a set
         self._is_started = False
         self._failed: Collection[str] = ()
@@ -68,6 +72,7 @@ class SetKeeper(Worker):
         #: The wanted sets that exist, and whose clients are their endpoint's current ones.
         self._ready: set[str] = set()
         self._usages: dict[str, ip_sets.SetUsage] = {}  # as of the last scan
+        self._released_at: dict[str, float] = {}  # when a scan first found no rule for a set
         self._scan_at = 0.0
         self._packets = 0
 
@@ -170,7 +175,7 @@ class SetKeeper(Worker):
         return self._is_supported
 
     def _write_sample_rule(self) -> None:
-        name = next(iter(self._ready), client_set("probe", self._family))
+        name = next(iter(self._ready), self._probe)
         if name not in self._ready:
             if errors := client_sets.create(self._family, {name: client_sets.buckets_for(0)}):
                 raise errors[name]
@@ -215,12 +220,19 @@ class SetKeeper(Worker):
 
     def _destroy_unused(self) -> bool:
         """Destroy some of the unused sets, and return whether more are waiting."""
+        now = time.monotonic()
         with self._lock:
             unused = self._usages.keys() - self._wanted.keys()
-            released = [name for name in unused if not self._usages[name].references]
-            if released:
-                ip_sets.destroy(released[:_SETS_PER_DESTRUCTION])
-        has_more = len(released) > _SETS_PER_DESTRUCTION
+            released = (name for name in unused if not self._usages[name].references)
+            self._released_at = {name: self._released_at.get(name, now) for name in released}
+            due = [
+                name
+                for name, released_at in self._released_at.items()
+                if now - released_at >= _GRACE_SECONDS or name == self._probe
+            ]
+            if due:
+                ip_sets.destroy(due[:_SETS_PER_DESTRUCTION])
+        has_more = len(due) > _SETS_PER_DESTRUCTION
         if unused:
             delay = 0.0 if has_more else _RETRY_SECONDS
             self._scan_at = min(self._scan_at, time.monotonic() + delay)

@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import threading
+import time
 from unittest import mock
 
 import pytest
@@ -246,6 +247,23 @@ def test_unused_sets_are_destroyed_but_not_those_of_other_programs(node):
     run_onenth(node.host.namespace, "cleanup")
 
     assert node.sets() == {"onenth4-theirs": 64}
+
+
+def test_a_set_outlives_its_last_rule_so_that_a_running_dump_can_still_look_it_up(make_node):
+    """Another program's rule decides when the set is released. A slow machine only adds time."""
+    node = make_node()
+    node.set_pods(0)
+    node.start()
+    node.wait_for_buckets(512)
+    (name,) = node.sets()
+    theirs = ["INPUT", "-m", "set", "--match-set", name, "src"]
+    node.host.namespace.run(["iptables-nft", "-A", *theirs])
+    node.set_pods()
+    released = time.monotonic()
+    node.host.namespace.run(["iptables-nft", "-D", *theirs])
+    node.wait_for_buckets()
+
+    assert time.monotonic() - released >= 3
 
 
 def test_sets_are_destroyed_in_a_change_to_nftables_mode(node):
