@@ -93,6 +93,8 @@ def _unavailable(destination: PortEndpoints) -> Iterator[Element]:
     if not destination.external:
         for ip in (*port.external_ips, *port.load_balancer_ips):
             yield name, (ip, port.port)
+            if not has_endpoints and ip != port.cluster_ip:
+                yield sets.external_set_name(port.protocol), (ip, port.port)
         if port.node_port and not port.shares_node_port:
             yield sets.node_port_set_name(name), (port.node_port,)
 

@@ -27,6 +27,7 @@ class RuleWriter:
         kernel: TableKernel,
         level: FailoverLevel,
         *,
+        mode: str,
         masquerade_bit: int,
         has_raw_sockets: bool,
     ) -> None:
@@ -37,6 +38,7 @@ class RuleWriter:
         self.base_chains: list[str] = []
         self._kernel = kernel
         self._level = level
+        self._mode = mode
         self._masquerade_bit = masquerade_bit
 
     @property
@@ -69,6 +71,7 @@ class RuleWriter:
             self._level,
             self.timeouts,
             self._masquerade_bit,
+            mode=self._mode,
             missing=self.missing,
         )
         self.comments = rules.rule_comments(commands)

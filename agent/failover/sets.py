@@ -52,6 +52,11 @@ def unavailable_set_name(reason: Reason, protocol: str) -> str:
     return f"{reason}-{protocol}".replace("_", "-")
 
 
+def external_set_name(protocol: str) -> str:
+    """Return the name of a set of external addresses without an endpoint, like ``external-tcp``."""
+    return f"external-{protocol}"
+
+
 def _by_destination(name: str, *value: type) -> dict[str, StaticSet]:
     return {name: StaticSet((str, int), value), node_port_set_name(name): StaticSet((int,), value)}
 
@@ -68,6 +73,8 @@ STATIC_SETS: dict[str, StaticSet] = {
     },
     **_by_destination("no-endpoints-tcp"),
     **_by_destination("no-endpoints-udp"),
+    "external-tcp": StaticSet((str, int)),
+    "external-udp": StaticSet((str, int)),
     **_by_destination("no-local-endpoints-tcp"),
     **_by_destination("no-local-endpoints-udp"),
     **_by_destination("eject-tcp"),

@@ -87,6 +87,7 @@ class FailoverComponents:
             table.family: TableSyncer(
                 table,
                 level,
+                mode=config.mode,
                 masquerade_bit=node_settings(config).masquerade_bit,
                 report=report,
                 clock=time.monotonic,

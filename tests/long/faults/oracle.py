@@ -168,7 +168,12 @@ class Oracle:
             present = self._node.call(FailoverTable(family).elements)
             expected = elements.all_elements(destinations, settings.failover, present)
             table = failover_rules.replace_table(
-                read_template(), family, settings.failover, timeouts, node.masquerade_bit
+                read_template(),
+                family,
+                settings.failover,
+                timeouts,
+                node.masquerade_bit,
+                mode=settings.config().mode,
             )
             self._restore(NFTABLES, family, table + elements.add_commands(family, expected))
             by_family[family] = failover_table(self._scratch, family)

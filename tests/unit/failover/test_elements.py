@@ -158,7 +158,8 @@ def test_node_port_has_no_elements_while_another_service_uses_that_port_on_a_nod
     indexed.store.put_service(decoded.service("old", "10.96.0.2", ports=[{"port": 30080}], **older))
     shared = all_elements(indexed.sync().destinations, RETRY)
     assert {fields[0] for _, fields in alone} == {"10.96.0.1", 30080}
-    assert {fields[0] for name, fields in shared if name != "no-endpoints-tcp"} == {"10.96.0.1"}
+    for_counting = {"no-endpoints-tcp", "external-tcp"}
+    assert {fields[0] for name, fields in shared if name not in for_counting} == {"10.96.0.1"}
     assert all_elements(indexed.delete("old").destinations, RETRY) == alone
 
 

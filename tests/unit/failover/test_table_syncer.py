@@ -148,6 +148,7 @@ class Harness(IndexedStore):
         self.syncer = TableSyncer(
             self.table,
             level,
+            mode="iptables",
             masquerade_bit=14,
             report=self.events.append,
             clock=self.clock,

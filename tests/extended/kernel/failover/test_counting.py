@@ -16,7 +16,15 @@ import pytest
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from agent.failover.packets import ACK, SYN, tcp_segment
 from tests.support import objects
-from tests.support.failover.endpoints import PENDING, REFUSED, RESET, failures, send_packets
+from tests.support.failover.endpoints import (
+    PENDING,
+    REFUSED,
+    RESET,
+    TARGET,
+    Endpoint,
+    failures,
+    send_packets,
+)
 from tests.support.failover.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import NFTABLES
@@ -25,7 +33,6 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from tests.support.failover.endpoints import Endpoint
     from tests.support.failover.failover_cluster import Service
 
 METRIC = "onenth_service_failures_total"
@@ -49,8 +56,8 @@ class CountingCluster(FailoverCluster):
         namespace = f"tenant-{next(self._namespace_numbers)}"
         return super().service(endpoints, namespace=namespace, **options)
 
-    def without_endpoints(self, family: int = V4) -> Service:
-        service = self.service(self._silent[family])
+    def without_endpoints(self, family: int = V4, **options: Any) -> Service:
+        service = self.service(self._silent[family], **options)
         self.set_endpoints(service, [])
         return service
 
@@ -63,11 +70,11 @@ class CountingCluster(FailoverCluster):
     def counts(self, service: Service) -> dict[str, float]:
         """Return a Service's series by reason, with a prefix for UDP, as in ``UDP refused``."""
         counts = {}
+        prefixes = {f"{service.port}/TCP": "", f"{service.port}/UDP": "UDP "}
         for (name, pairs), value in self._scrape(int(time.monotonic())).items():
             labels = dict(pairs)
             if name == METRIC and labels["service_name"] == service.name:
-                prefix = {"80/TCP": "", "80/UDP": "UDP "}[labels["service_port"]]
-                counts[prefix + labels["reason"]] = value
+                counts[prefixes[labels["service_port"]] + labels["reason"]] = value
         return counts
 
     def reported(self, service: Service) -> dict[str, float]:
@@ -288,6 +295,32 @@ def pod_that_is_exempt_from_the_local_policy_is_not_reported(
     assert cluster.outcomes(service, COUNT, "pod node-port") == {remote.ip: COUNT}
 
     assert cluster.reported(service) == {}
+
+
+@scenario(
+    *(
+        {"family": family, "kind": kind}
+        for family in (V4, V6)
+        for kind in ("load-balancer", "external-ip")
+    )
+)
+def host_is_reported_only_if_the_rules_keep_it_from_an_ip_on_another_machine(
+    cluster: CountingCluster, family: int, kind: str
+) -> None:
+    """iptables mode lets the host's packets go there, and nftables mode rejects them."""
+    service = cluster.without_endpoints(family, port=TARGET)
+    ip, _ = service.address(kind)
+    machine = cluster.testbed.pods[0]
+    machine.namespace.ip(f"route add local {ip} dev lo")
+    cluster.node.ip(f"route add {ip} via {machine.ips[family]}")
+    cluster.servers.serve(Endpoint(ip, machine.namespace, ""))
+
+    failed = Counter[str]()
+    for udp, reason in ((False, "no_endpoints"), (True, "UDP no_endpoints")):
+        outcomes = cluster.outcomes(service, COUNT, f"host {kind}", udp=udp, seconds=3)
+        failed[reason] = failures(outcomes.elements())
+
+    assert cluster.reported(service) == +failed
 
 
 @scenario()
