@@ -1,3 +1,9 @@
+{{- /*
+Helm deletes a null value along with its default, and a section whose keys are all commented out is
+null. So the templates allow for a missing "migration" or "kubeProxyConfig", which are off by default.
+The schema requires the chart's other sections, and each switch that is on by default.
+*/ -}}
+
 {{- define "onenth.namespace" -}}
 {{ .Values.namespaceOverride | default .Release.Namespace }}
 {{- end }}
@@ -147,7 +153,7 @@ resources:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 volumeMounts:
-  {{- if .Values.kubeProxyConfig.configMap }}
+  {{- if (.Values.kubeProxyConfig).configMap }}
   - name: kube-proxy-config
     mountPath: /var/lib/kube-proxy
     readOnly: true
@@ -163,7 +169,7 @@ volumeMounts:
 Non-empty in migration mode, where the onenth.dev/proxy label selects each node's proxy.
 */ -}}
 {{- define "onenth.migrating" -}}
-{{- if .Values.migration.enabled }}
+{{- if (.Values.migration).enabled }}
 {{- if .Values.observe }}
 {{- fail "migration.enabled can't be combined with observe, because migrated nodes would have no proxy: uninstall the release that is in observe mode, and install it without that value" }}
 {{- end }}true
@@ -172,7 +178,7 @@ Non-empty in migration mode, where the onenth.dev/proxy label selects each node'
 
 {{- /* The proxy for nodes without that label in migration mode, and otherwise empty. */ -}}
 {{- define "onenth.defaultProxy" -}}
-{{- if include "onenth.migrating" . }}{{ .Values.migration.defaultProxy }}{{ end }}
+{{- if include "onenth.migrating" . }}{{ .Values.migration.defaultProxy | default "kube-proxy" }}{{ end }}
 {{- end }}
 
 {{- /* Non-empty if the pod needs the init container that sets sysctls. */ -}}
@@ -186,7 +192,7 @@ top-level values such as apiServer.
 */ -}}
 {{- define "onenth.settings" -}}
 {{- $settings := dict }}
-{{- if .Values.kubeProxyConfig.configMap }}
+{{- if (.Values.kubeProxyConfig).configMap }}
 {{- $_ := set $settings "ONENTH_CONFIG" (print "/var/lib/kube-proxy/" .Values.kubeProxyConfig.configKey) }}
 {{- with .Values.kubeProxyConfig.kubeconfigKey }}
 {{- $_ := set $settings "ONENTH_KUBECONFIG" (print "/var/lib/kube-proxy/" .) }}
@@ -218,7 +224,7 @@ million as 1e+06.
 Default to bind addresses that the probes and Prometheus can reach, overriding kube-proxy's
 configuration file.
 */}}
-{{- if and .Values.kubeProxyConfig.configMap (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
+{{- if and (.Values.kubeProxyConfig).configMap (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
 {{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" "0.0.0.0:10256" }}
 {{- end }}
 {{- if and .Values.monitoring.enabled (not $settings.ONENTH_METRICS_BIND_ADDRESS) }}

@@ -5,7 +5,7 @@ the ConfigMap in the same release. In those cases the kubelet reports a missing 
 FailedMount event.
 */ -}}
 {{- define "onenth.validateKubeProxyConfig" -}}
-{{- $name := .Values.kubeProxyConfig.configMap }}
+{{- $name := (.Values.kubeProxyConfig).configMap }}
 {{- $namespace := include "onenth.namespace" . }}
 {{- if and $name .Chart.IsRoot }}
   {{- with lookup "v1" "ConfigMap" $namespace $name }}

@@ -57,7 +57,7 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - cleanup
-            - --kube-proxy-metrics-port={{ .Values.migration.kubeProxyMetricsPort }}
+            - --kube-proxy-metrics-port={{ (.Values.migration).kubeProxyMetricsPort | default 10249 }}
             {{- if $isRollback }}
             - --keep-kube-proxy
             # Keep waiting for kube-proxy to sync rather than fail, because the kubelet's restart

@@ -103,7 +103,7 @@ spec:
           {{- toYaml . | nindent 10 }}
           {{- end }}
       volumes:
-        {{- with .Values.kubeProxyConfig.configMap }}
+        {{- with (.Values.kubeProxyConfig).configMap }}
         - name: kube-proxy-config
           configMap:
             name: {{ quote . }}

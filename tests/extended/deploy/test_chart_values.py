@@ -162,6 +162,34 @@ def test_extra_env_overrides_the_charts_own_variables() -> None:
     assert [port["containerPort"] for port in agent["ports"]] == [9101, 9102]
 
 
+@pytest.mark.parametrize(
+    ("null", "clean"),
+    [
+        ("migration:\n#  enabled: true", ""),
+        ("kubeProxyConfig:", ""),
+        ("{cleanup: true, migration: null}", "cleanup: true"),
+        ("migration: {enabled: true, defaultProxy: null}", "migration: {enabled: true}"),
+        ("migration: {enabled: true, kubeProxyMetricsPort: null}", "migration: {enabled: true}"),
+    ],
+)
+def test_null_means_the_defaults_of_a_feature_that_is_off_by_default(null: str, clean: str) -> None:
+    assert helm.manifests(null) == helm.manifests(clean)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *("image", "monitoring", "rbac", "serviceAccount", "sysctls"),
+        *("rbac.create", "serviceAccount.create", "sysctls.enabled"),
+        *(f"monitoring.{part}.enabled" for part in MONITORING),
+    ],
+)
+def test_a_null_that_would_turn_off_a_default_is_an_error_that_names_the_key(path: str) -> None:
+    done = helm.run("template", helm.CHART, f"--set={path}=null")
+
+    assert f"missing property '{path.rpartition('.')[2]}'" in done.stderr
+
+
 def test_resource_limits_can_be_set_to_null() -> None:
     (agent,) = pod_template("resources: {limits: null}")["spec"]["containers"]
 
