@@ -39,6 +39,11 @@ _LOCALHOST = "iptables.localhostNodePorts"
 _EMPTY_IS_A_VALUE = ("allowedExternalIPs",)
 #: Settings that appear in both the iptables and nftables sections of a KubeProxyConfiguration.
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
+#: The keys that onenth reads. Each takes a scalar or a list.
+_KNOWN_KEYS = {
+    *(*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY),
+    *(f"nftables.{name}" for name in _PER_MODE_SETTINGS),
+}
 #: Maps a pattern for the start of a line to what is wrong with that line.
 _TYPING_MISTAKES = {
     r" *\t": "is indented with a tab; use spaces",
@@ -167,8 +172,7 @@ def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]
         if values.get(_LOCALHOST, "false").lower() != "false":
             unused.append(_LOCALHOST)
         ignored += [f"{key}: {values.pop(key)}: not used with mode ipvs" for key in unused]
-    known = {*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY}
-    unknown = [key for key in values if key not in known]
+    unknown = [key for key in values if key not in _KNOWN_KEYS]
     for key in unknown:
         hint = suggestion(key, SETTINGS)
         ignored.append(f"{key}: {values.pop(key)}: not supported by onenth{hint}")
@@ -204,7 +208,8 @@ def _is_kube_proxy(content: object) -> bool:
     """Pop apiVersion and kind from the parsed file, and return whether they are kube-proxy's."""
     if not isinstance(content, dict):
         raise ValueError("expected a mapping")  # noqa: TRY004  the caller adds the file's name
-    header = {content.pop("apiVersion", None), content.pop("kind", None)} - {None}
+    fields = content.pop("apiVersion", None), content.pop("kind", None)
+    header = {str(field) for field in fields if field is not None}
     if not (header <= {*ONENTH} or header <= {*KUBE_PROXY}):
         raise ValueError(f"expected kind {ONENTH[1]} ({ONENTH[0]}) or {KUBE_PROXY[1]}")
     return bool(header & {*KUBE_PROXY})
@@ -213,12 +218,16 @@ def _is_kube_proxy(content: object) -> bool:
 def _flatten(section: dict[Any, Any], prefix: str) -> Iterator[tuple[str, str]]:
     """Yield (dotted key, value) pairs, joining lists with commas and skipping nulls."""
     for name, value in section.items():
+        key = f"{prefix}{name}"
         if isinstance(value, dict):
-            yield from _flatten(value, f"{prefix}{name}.")
+            if value and key in _KNOWN_KEYS:
+                fix = f'write "{key}: VALUE", or "{key}: [A, B]" for a list'
+                raise ValueError(f"{key} can't have braces or nested keys; {fix}")
+            yield from _flatten(value, f"{key}.")
         elif isinstance(value, list):
-            yield f"{prefix}{name}", ",".join(map(str, value))
+            yield key, ",".join(map(str, value))
         elif value is not None:
-            yield f"{prefix}{name}", value
+            yield key, value
 
 
 def _is_unset(key: str, value: str) -> bool:

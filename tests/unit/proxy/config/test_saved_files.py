@@ -62,6 +62,32 @@ def test_the_error_names_a_typing_mistake(file: Path, text: str, cause: str) -> 
         load(f"--config={file}")
 
 
+@pytest.mark.parametrize("header", ["", "kind: KubeProxyConfiguration\n"])
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("allowedLoadBalancerIPs: {10.0.0.0/8}", "allowedLoadBalancerIPs"),
+        ("nodePortAddresses:\n  10.0.0.0/8:", "nodePortAddresses"),
+        ("failover: {level: none}", "failover"),
+        ("iptables: {masqueradeAll: {true}}", "iptables.masqueradeAll"),
+        ("nftables: {masqueradeAll: {true}}", "nftables.masqueradeAll"),
+    ],
+)
+def test_a_mapping_as_a_settings_value_is_an_error_that_shows_the_fix(
+    file: Path, header: str, text: str, key: str
+) -> None:
+    file.write_text(header + text, "utf-8")
+    with pytest.raises(click.UsageError, match=f'write "{key}: VALUE"'):
+        load(f"--config={file}")
+
+
+@pytest.mark.parametrize("text", ["kind: [a]", "apiVersion: {a}"])
+def test_a_header_that_is_not_a_string_is_an_error(file: Path, text: str) -> None:
+    file.write_text(text, "utf-8")
+    with pytest.raises(click.UsageError, match="expected kind OnenthConfiguration"):
+        load(f"--config={file}")
+
+
 def test_a_file_that_is_empty_during_a_rewrite_changes_nothing(
     file: Path, poll: Callable[[int], list[str]]
 ) -> None:
