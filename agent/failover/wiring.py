@@ -152,7 +152,9 @@ class FailoverComponents:
         if not isinstance(event, DestinationsChanged):
             return
         self._syncers[event.family].update(event)
-        self._failure_readers[event.family].destinations = event.destinations
+        reader = self._failure_readers[event.family]
+        reader.handovers.record(event.changes)
+        reader.destinations = event.destinations
         if self._ejects:
             self._update_workers(event)
 

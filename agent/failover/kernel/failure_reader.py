@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import bracketed
 from agent.failover import sets
+from agent.failover.handovers import Handovers
 from agent.failover.tally import Tally
 from agent.linux.netlink import PersistentSocket
 from agent.linux.nftables_sets import NftSet
@@ -42,6 +43,7 @@ class FailureReader(Worker):
 
     Attributes:
         destinations: The Service ports. The main thread sets this.
+        handovers: The main thread records each sync's changes here.
     """
 
     cpu_share = 0.01
@@ -57,6 +59,7 @@ class FailureReader(Worker):
     ) -> None:
         super().__init__("failures", "cannot count failed connections")
         self.destinations = Destinations()
+        self.handovers = Handovers()
         self._family = family
         self._table_handle = table_handle
         self._submit = submit
@@ -84,6 +87,7 @@ class FailureReader(Worker):
         if self._table_handle() != handle:  # the readings may be from the next table
             return _PERIOD_SECONDS
 
+        self.handovers.advance()
         counts: Counter[Failure] = Counter()
         for reason, elements in readings.items():
             for key, increase in self._tallies[reason].advance(elements, time.monotonic()).items():
@@ -101,12 +105,18 @@ class FailureReader(Worker):
             self.sleep_unless_stopped(_EVENT_INTERVAL_SECONDS)
 
     def _failure_at(self, key: SetKey, reason: Reason) -> Failure | None:
-        """Name a tally's element. Returns None if no Service has it, as with a host port."""
-        ip, number, protocol = key
-        destination = self.destinations.at(_PROTOCOLS.get(protocol, ""), (str(ip), int(number)))
+        """Name a tally's element.
+
+        Returns None if no Service has it, as with a host port, or if its Service has just changed.
+        """
+        ip, number, protocol = str(key[0]), int(key[1]), _PROTOCOLS.get(key[2], "")
+        destination = self.destinations.at(protocol, (ip, number))
         if destination is None:
             return None
         port = destination.port
+        addresses = (protocol, ip, number), (protocol, "", number)  # the second is a node port
+        if any(self.handovers.had_other_owner(each, port.service) for each in addresses):
+            return None
         return Failure(port.service, f"{port.port}/{port.protocol.upper()}", reason, port.name)
 
     def _invalid(self) -> Iterator[InvalidFlow]:

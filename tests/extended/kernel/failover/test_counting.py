@@ -28,7 +28,7 @@ from tests.support.failover.endpoints import (
 from tests.support.failover.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import NFTABLES
-from tests.support.wait import until
+from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -161,6 +161,36 @@ def refusals_by_all_endpoints_are_counted(cluster: CountingCluster, family: int,
         assert cluster.outcomes(service, COUNT, path, udp=udp) == {REFUSED: COUNT}
 
     assert cluster.reported(service) == {"refused": 2 * COUNT, "UDP refused": 2 * COUNT}
+
+
+@scenario(*FAMILIES)
+def refusals_by_the_node_to_itself_are_counted_once(cluster: CountingCluster, family: int) -> None:
+    (endpoint,) = cluster.endpoints(1, family, place="host")
+    endpoint.refuse()
+    endpoint.filter("meta l4proto udp reject")
+    service = cluster.service([endpoint])
+    for udp in (False, True):
+        assert cluster.outcomes(service, COUNT, "host cluster-ip", udp=udp) == {REFUSED: COUNT}
+
+    assert cluster.reported(service) == {"refused": COUNT, "UDP refused": COUNT}
+
+
+@scenario(*FAMILIES)
+def refusals_on_udp_flows_that_have_had_a_reply_are_counted(
+    cluster: CountingCluster, family: int
+) -> None:
+    (endpoint,) = cluster.endpoints(1, family)
+    service = cluster.service([endpoint])
+    with cluster.connect(service, COUNT, udp=True) as clients:
+        assert clients.wait() == {endpoint.ip: COUNT}
+        endpoint.filter("meta l4proto udp reject")
+        for sock in clients.sockets:
+            sock.settimeout(DEADLINE)
+            sock.send(b"?")
+            with pytest.raises(ConnectionRefusedError):
+                sock.recv(100)
+
+    assert cluster.reported(service) == {"UDP refused": COUNT}
 
 
 @scenario(*({"family": family, "timeout": seconds} for family in (V4, V6) for seconds in (0.3, 3)))
@@ -321,6 +351,24 @@ def host_is_reported_only_if_the_rules_keep_it_from_an_ip_on_another_machine(
         failed[reason] = failures(outcomes.elements())
 
     assert cluster.reported(service) == +failed
+
+
+@scenario(*({"kind": kind} for kind in ("external-ip", "node-port")))
+def service_is_not_blamed_for_the_previous_owner_of_its_address(
+    cluster: CountingCluster, kind: str
+) -> None:
+    (endpoint,) = cluster.endpoints(1)
+    old, new = cluster.service(cluster.silent(1)), cluster.service([endpoint])
+    ip, port = old.address(kind)
+    taken_over = {
+        "external-ip": {"externalIPs": [ip]},
+        "node-port": {"ports": [objects.port(name="tcp", node_port=port)]},
+    }
+    assert cluster.outcomes(old, COUNT, f"external {kind}", seconds=0.3) == {PENDING: COUNT}
+    cluster.api.delete("Service", old.name, old.namespace)
+    cluster.change_service(new, **taken_over[kind])
+
+    assert cluster.reported(new) == {}
 
 
 @scenario()
