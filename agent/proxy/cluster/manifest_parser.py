@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,7 +21,8 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.cluster.source import SourceError
-from agent.text import decode_file
+from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader
+from agent.text import decode_file, truncate
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -69,13 +71,23 @@ class KubernetesLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: 
     }
 
 
+class _ManifestLoader(KubernetesLoader, UniqueKeyLoader):
+    def on_duplicate(self, key: yaml.Node) -> None:
+        fix = "remove one, or add the missing --- if a new object starts here"
+        raise ValueError(f"line {key.start_mark.line + 1}: {_duplicate(key.value)}; {fix}")
+
+
+def _duplicate(key: object) -> str:
+    return f"duplicate key {truncate(repr(key))}"
+
+
 def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     """Return the objects in a manifest. Invalid ones are included, with ``is_valid`` set to False.
 
     ``data`` is the file's content. ``path`` is only used to label the results.
 
     Raises:
-        ManifestError: The content is neither YAML nor JSON.
+        ManifestError: The content is neither YAML nor JSON, or has a duplicate key.
     """
     try:
         return [obj for document in _documents(data) for obj in _objects(path, document)]
@@ -95,12 +107,12 @@ def _documents(data: bytes) -> Iterable[object]:
     if text.lstrip()[:1] in {"{", "["}:
         with contextlib.suppress(json.JSONDecodeError):  # it may be flow-style YAML instead
             return decode_json(lambda raw: list(_json_documents(raw)), text.encode())
-    return (value for value in yaml.load_all(text, KubernetesLoader) if value is not None)
+    return (value for value in yaml.load_all(text, _ManifestLoader) if value is not None)
 
 
 def _json_documents(data: bytes) -> Iterator[object]:
     text = data.decode()
-    decoder = json.JSONDecoder()
+    decoder = json.JSONDecoder(object_pairs_hook=_json_object)
     position = 0
     while position < len(text):
         if text[position].isspace():
@@ -108,6 +120,14 @@ def _json_documents(data: bytes) -> Iterator[object]:
         else:
             value, position = decoder.raw_decode(text, position)
             yield value
+
+
+def _json_object(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"{_duplicate(key)}; remove one")
+    return fields
 
 
 def _objects(path: str, document: Any, default_kind: str = "") -> Iterator[ManifestObject]:

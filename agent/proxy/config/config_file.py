@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import yaml
 
+from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader
 from agent.proxy.config.click_options import SETTINGS, suggestion
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
@@ -53,7 +54,7 @@ _TYPING_MISTAKES = {
 }
 
 
-class _StringLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
+class _StringLoader(UniqueKeyLoader):
     """A YAML loader that leaves non-null scalars as strings, to be parsed like flag values.
 
     kube-proxy's parser is a port of libyaml, which accepts tabs where PyYAML's own parser doesn't.
@@ -74,14 +75,9 @@ class _StringLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ign
         super().__init__(text)
         self.skipped: list[str] = []
 
-    def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Record duplicate keys in ``skipped``, since PyYAML silently keeps only the last value."""
-        keys: set[str] = set()
-        for key, _ in node.value:
-            if str(key.value) in keys:
-                self.skipped.append(f"the earlier value of the duplicate key {key.value}")
-            keys.add(str(key.value))
-        super().flatten_mapping(node)
+    def on_duplicate(self, key: yaml.Node) -> None:
+        """Record the key in ``skipped``."""
+        self.skipped.append(f"the earlier value of the duplicate key {key.value}")
 
 
 class FileContent(NamedTuple):

@@ -242,3 +242,34 @@ def test_a_utf16_file_gives_the_same_objects(dump: Callable[[object], str]) -> N
     text = dump(service("web", "10.96.0.1"))
 
     assert parse(text.encode("utf-16")) == parse(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("kind: Node\nmetadata: {name: a}\n" * 2, "line 3: duplicate key 'kind'.* missing ---"),
+        ("spec:\n  ports:\n  - port: 80\n    port: 81\n", "line 4: duplicate key 'port'"),
+        ("spec: {<<: {type: NodePort}, <<: {ports: []}}", "line 1: duplicate key '<<'"),
+        ('{"kind": "Service", "spec": {}, "spec": {}}', "duplicate key 'spec'"),
+    ],
+)
+def test_a_duplicate_key_is_an_error(text: str, message: str) -> None:
+    with pytest.raises(ManifestError, match=message):
+        parse(text)
+
+
+def test_keys_that_override_merged_ones_are_not_duplicates() -> None:
+    (obj,) = parse("""
+kind: Service
+metadata: {name: web}
+spec:
+  ports:
+  - &a {name: a, port: 80}
+  - &b {<<: *a, name: b}
+  - {<<: *b, port: 81}
+  - {<<: [*b, {protocol: UDP}], name: d}
+""")
+
+    assert isinstance(obj.object, Service)
+    ports = [(port.name, port.port) for port in obj.object.spec.ports or ()]
+    assert ports == [("a", 80), ("b", 80), ("b", 81), ("d", 80)]
