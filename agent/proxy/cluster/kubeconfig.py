@@ -20,6 +20,7 @@ import msgspec
 import yaml
 
 from agent.proxy.cluster.manifest_parser import KubernetesLoader
+from agent.proxy.cluster.yaml_mistakes import typing_hint
 from agent.text import decode_file
 
 if TYPE_CHECKING:
@@ -125,6 +126,7 @@ def _parse(path: Path) -> _File:
 
 
 def _decode(data: bytes) -> Any:
+    text = ""
     try:
         text = decode_file(data)
         # Try JSON first, because it may contain tabs that YAML rejects.
@@ -135,7 +137,7 @@ def _decode(data: bytes) -> Any:
         # Don't pass on the message, which can quote a credential.
         mark = getattr(error, "problem_mark", None)
         where = f" on line {mark.line + 1}" if mark else ""
-        raise ValueError(f"it is invalid YAML{where}") from None
+        raise ValueError(f"it is invalid YAML{where}{typing_hint(text)}") from None
 
 
 def _without_nulls(value: Any) -> Any:

@@ -21,7 +21,7 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.cluster.source import SourceError
-from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader
+from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.text import decode_file, truncate
 
 if TYPE_CHECKING:
@@ -89,12 +89,16 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     Raises:
         ManifestError: The content is neither YAML nor JSON, or has a duplicate key.
     """
+    text = ""
     try:
-        return [obj for document in _documents(data) for obj in _objects(path, document)]
+        text = decode_file(data)
+        return [obj for document in _documents(text) for obj in _objects(path, document)]
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"line {mark.line + 1}: " if mark else ""
-        raise ManifestError(f"{where}{error.problem or error.context}") from error
+        raise ManifestError(
+            f"{where}{error.problem or error.context}{typing_hint(text)}"
+        ) from error
     except RecursionError as error:
         raise ManifestError("nested too deeply") from error
     except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError) as error:
@@ -102,8 +106,7 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
         raise ManifestError(" ".join(str(error).split())) from error
 
 
-def _documents(data: bytes) -> Iterable[object]:
-    text = decode_file(data)
+def _documents(text: str) -> Iterable[object]:
     if text.lstrip()[:1] in {"{", "["}:
         with contextlib.suppress(json.JSONDecodeError):  # it may be flow-style YAML instead
             return decode_json(lambda raw: list(_json_documents(raw)), text.encode())

@@ -1,8 +1,17 @@
 """Find mistakes in YAML that people write, which PyYAML overlooks or describes poorly."""
 
+import re
 from typing import Any
 
 import yaml
+
+#: Maps a pattern for the start of a line to what is wrong with that line.
+_TYPING_MISTAKES = {
+    r" *\t": "is indented with a tab; use spaces",
+    r"[^#]*\u00a0": "has a no-break space; replace it with an ordinary one",
+    r"```": "is a Markdown code fence; remove it",
+    r"\s*//": "is a comment, which must start with #",
+}
 
 
 class UniqueKeyLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
@@ -25,3 +34,17 @@ class UniqueKeyLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: i
                 self.on_duplicate(key)
             names.add(name)
         super().flatten_mapping(node)
+
+
+def typing_hint(text: str) -> str:
+    """Describe a mistake that is invisible in an editor or that YAML's errors obscure, if any.
+
+    The result is a suffix for an error message. It never quotes ``text``, which may be secret.
+    """
+    if text.lstrip().startswith(("{", "[")):
+        text = text.expandtabs()  # JSON may be indented with tabs
+    for number, line in enumerate(text.split("\n"), start=1):
+        for pattern, mistake in _TYPING_MISTAKES.items():
+            if re.match(pattern, line):
+                return f" (line {number} {mistake})"
+    return ""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import yaml
 
-from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader
+from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.proxy.config.click_options import SETTINGS, suggestion
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
@@ -44,13 +44,6 @@ _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPe
 _KNOWN_KEYS = {
     *(*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY),
     *(f"nftables.{name}" for name in _PER_MODE_SETTINGS),
-}
-#: Maps a pattern for the start of a line to what is wrong with that line.
-_TYPING_MISTAKES = {
-    r" *\t": "is indented with a tab; use spaces",
-    r"[^#]*\u00a0": "has a no-break space; replace it with an ordinary one",
-    r"```": "is a Markdown code fence; remove it",
-    r"\s*//": "is a comment, which must start with #",
 }
 
 
@@ -109,7 +102,7 @@ def read_file(file: Path) -> FileContent:
         kube_proxy = _is_kube_proxy(content)
         values = dict(_flatten(content, ""))
     except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
-        reason = str(error).replace(' in "<unicode string>",', " at") + _typing_hint(text)
+        reason = str(error).replace(' in "<unicode string>",', " at") + typing_hint(text)
         raise click.UsageError(f"cannot read configuration file {file}: {reason}") from error
 
     if kube_proxy:
@@ -118,7 +111,7 @@ def read_file(file: Path) -> FileContent:
     if skipped:
         raise click.UsageError(f"invalid configuration file {file}: remove {skipped[0]}")
     if unknown := [key + suggestion(key, SETTINGS) for key in values if key not in SETTINGS]:
-        keys = ", ".join(unknown) + _typing_hint(text)
+        keys = ", ".join(unknown) + typing_hint(text)
         raise click.UsageError(f"unknown keys in configuration file {file}: {keys}")
     return FileContent(values, [])
 
@@ -146,15 +139,6 @@ def _next_document(loader: _StringLoader) -> Any:
         if (content := loader.get_data()) is not None:
             return content
     return None
-
-
-def _typing_hint(text: str) -> str:
-    """Describe a mistake that is invisible in an editor or that YAML's errors obscure, if any."""
-    for number, line in enumerate(text.split("\n"), start=1):
-        for pattern, mistake in _TYPING_MISTAKES.items():
-            if re.match(pattern, line):
-                return f"\nline {number} {mistake}"
-    return ""
 
 
 def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]]:

@@ -273,3 +273,23 @@ spec:
     assert isinstance(obj.object, Service)
     ports = [(port.name, port.port) for port in obj.object.spec.ports or ()]
     assert ports == [("a", 80), ("b", 80), ("b", 81), ("d", 80)]
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("metadata:\n\tname: a\n", "line 2 is indented with a tab"),
+        ("kind:\u00a0Node\nmetadata: {name: a}\n", "line 1 has a no-break space"),
+        ("```yaml\nkind: Node\n```\n", "line 1 is a Markdown code fence"),
+    ],
+)
+def test_the_error_names_a_typing_mistake(text: str, cause: str) -> None:
+    with pytest.raises(ManifestError, match=cause):
+        parse(text)
+
+
+def test_an_error_in_json_is_not_blamed_on_its_tabs() -> None:
+    with pytest.raises(ManifestError) as caught:
+        parse('{\n\t"kind": "Node"\n\t"spec": {}\n}')
+
+    assert "tab" not in str(caught.value)

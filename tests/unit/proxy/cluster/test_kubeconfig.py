@@ -1,0 +1,34 @@
+"""Tests for kubeconfig files as people type them."""
+
+import re
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.proxy.cluster.kubeconfig import read_files
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "hint"),
+    [
+        ("users:\n\t- user: {token: secret}", 2, "line 2 is indented with a tab; use spaces"),
+        (
+            "token:\u00a0secret\nusers: []",
+            2,
+            "line 1 has a no-break space; replace it with an ordinary one",
+        ),
+        ("```secret\nusers: []\n```", 1, "line 1 is a Markdown code fence; remove it"),
+    ],
+)
+def test_the_error_names_a_typing_mistake_without_quoting_the_file(
+    tmp_path: Path, text: str, line: int, hint: str
+) -> None:
+    path = tmp_path / "kubeconfig"
+    path.write_text(text, "utf-8")
+    message = re.escape(f"it is invalid YAML on line {line} ({hint})")
+
+    with pytest.raises(ValueError, match=f"^{message}$"):
+        read_files([path])
