@@ -21,6 +21,7 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.cluster.source import SourceError
+from agent.proxy.cluster.unknown_fields import first_unknown_field
 from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.text import decode_file, truncate
 
@@ -49,9 +50,14 @@ class ManifestObject(msgspec.Struct, frozen=True):
     object: Object | None = None  # None if invalid or unsupported
     reason: str = ""  # why the object is ignored, if it is
     is_valid: bool = True  # False if decoding failed, as with a missing name or a mistyped field
+    warning: str = ""  # about a field that is ignored, although the object isn't
 
     def __str__(self) -> str:
-        return f"{self.path}: {self.kind} {self.key or '(no name)'}: {self.reason}"
+        return self.describe(self.reason)
+
+    def describe(self, problem: str) -> str:
+        """Prefix a message with the file and the object that it is about."""
+        return f"{self.path}: {self.kind} {self.key or '(no name)'}: {problem}"
 
 
 class _Header(msgspec.Struct, rename="camel"):
@@ -179,7 +185,8 @@ def _decode_object(path: str, kind: Kind, document: dict[str, Any]) -> ManifestO
             reason=error.reason,
             is_valid=False,
         )
-    return ManifestObject(path=path, kind=kind.value, key=key_of(obj), object=obj)
+    warning = first_unknown_field(kind, document)
+    return ManifestObject(path=path, kind=kind.value, key=key_of(obj), object=obj, warning=warning)
 
 
 def _decode_with_nulls(kind: Kind, document: dict[str, Any]) -> Object:

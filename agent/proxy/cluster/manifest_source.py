@@ -50,7 +50,7 @@ log = logs.get(component=__name__)
 
 _STANDARD_INPUT = Path("-")
 _SUFFIXES = {".yaml", ".yml", ".json"}
-#: Maximum number of "object produces no rules" warnings per reload.
+#: Maximum number of warnings of each kind per reload.
 _MAX_WARNINGS = 20
 #: A file that never stops changing is read anyway after this long.
 _MAX_DELAY_SECONDS = 2.0
@@ -67,6 +67,7 @@ class Manifests(msgspec.Struct, frozen=True):
     rejected: tuple[ObjectRejected, ...] = ()  # invalid objects
     unreadable: tuple[ObjectRejected, ...] = ()  # files that couldn't be read or parsed
     unused: tuple[ManifestObject, ...] = ()  # valid objects that produce no rules, with the reason
+    warnings: tuple[str, ...] = ()  # about the unknown fields of valid objects
 
 
 def merge(
@@ -110,6 +111,7 @@ def merge(
         rejected=tuple(rejected),
         unreadable=tuple(unreadable),
         unused=tuple(unused),
+        warnings=tuple(obj.describe(obj.warning) for obj in latest.values() if obj.warning),
     )
 
 
@@ -296,7 +298,7 @@ class ManifestSource:
         self._due_at = 0.0  # monotonic deadline for reading files that are still changing
         self._errors: dict[Path, str] = {}  # for paths that are missing or can't be listed
         self._sent: dict[Kind, ListReplaced] = {}
-        self._unused: frozenset[str] = frozenset()
+        self._logged: dict[str, set[str]] = {}  # the objects that each warning was last true of
         self._stop = monotonic.Event()
 
     def start(self, put: Callable[[Event], None]) -> None:
@@ -389,10 +391,8 @@ class ManifestSource:
                 put(event)
 
     def _log(self, manifests: Manifests) -> None:
-        new = [obj for obj in manifests.unused if str(obj) not in self._unused]
-        self._unused = frozenset(map(str, manifests.unused))
-        for obj in new[:_MAX_WARNINGS]:
-            log.warning("object produces no rules", object=str(obj))
+        self._warn("object produces no rules", list(map(str, manifests.unused)))
+        self._warn("object has an unknown field", manifests.warnings)
         log.info(
             "manifests read",
             services=len(manifests.services),
@@ -401,3 +401,9 @@ class ManifestSource:
             rejected=len(manifests.rejected),
             without_rules=len(manifests.unused),
         )
+
+    def _warn(self, event: str, objects: Sequence[str]) -> None:
+        new = [obj for obj in objects if obj not in self._logged.get(event, ())]
+        self._logged[event] = set(objects)
+        for obj in new[:_MAX_WARNINGS]:
+            log.warning(event, object=obj)

@@ -55,6 +55,14 @@ def test_valid_manifests_exit_with_status_0_and_no_warning(tmp_path: Path) -> No
     assert result.stdout.splitlines()[-1] == "COMMIT"
 
 
+def test_an_unknown_field_is_only_a_warning(tmp_path: Path) -> None:
+    path = write(tmp_path / "web.yaml", changed("spec.externalIps", ["192.0.2.1"], "web"))
+    result = render(path)
+
+    assert (result.exit_code, WEB_RULE_PREFIX in result.stdout) == (0, True)
+    assert f"{path}: Service shop/web: ignoring unknown field `externalIps`" in result.stderr
+
+
 def test_malformed_yaml_exits_with_status_1(tmp_path: Path) -> None:
     """The error gives the file and line, and the rules for the other files are still printed."""
     good = write(tmp_path / "web.yaml", WEB)

@@ -324,6 +324,19 @@ def test_objects_without_rules_are_logged_once(
     assert f"{tmp_path}/a.yaml: Service default/a: it has no clusterIP" in warning["object"]
 
 
+def test_an_unknown_field_is_logged_once(
+    tmp_path: Path, feed: Callable[..., _Feed], logs: list[Any]
+) -> None:
+    _write(tmp_path / "a.yaml", service("a", "10.96.0.1") | {"sepc": {}})
+    source = feed(tmp_path)
+    source.initial_lists()
+    _write(tmp_path / "b.yaml", service("b", "10.96.0.1"))
+    source.next()
+    (warning,) = [entry for entry in logs if entry["log_level"] == "warning"]
+
+    assert "a.yaml: Service default/a: ignoring unknown field `sepc`" in warning["object"]
+
+
 def test_an_object_that_becomes_invalid_is_listed_as_rejected(
     tmp_path: Path, feed: Callable[..., _Feed]
 ) -> None:
