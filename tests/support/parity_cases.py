@@ -199,7 +199,25 @@ def differences(case: Case) -> str:
     return ""
 
 
-def without_guard_additions(tables: AnyTables) -> AnyTables:
+def without_additions(tables: AnyTables) -> AnyTables:
+    """Remove what onenth adds to kube-proxy's rules in order to keep clients out."""
+    return _without_guard_additions(_without_nat_ends(tables))
+
+
+def _without_nat_ends(tables: AnyTables) -> AnyTables:
+    """Remove the verdicts that keep other nat rules from translating a denied client's packets."""
+    nat = {
+        chain: [
+            rule.removesuffix(" -j ACCEPT") if chain.startswith("KUBE-FW-") else rule
+            for rule in rules
+            if "no other DNAT at the loadbalancer IP" not in rule
+        ]
+        for chain, rules in tables.get("nat", {}).items()
+    }
+    return {**tables, "nat": nat} if nat else tables
+
+
+def _without_guard_additions(tables: AnyTables) -> AnyTables:
     """Remove what onenth adds to kube-proxy's localnet guard, if it has that guard."""
     chains = dict(tables.get("filter", {}))
     added = chains.pop(INPUT_FIREWALL, None)
@@ -236,7 +254,7 @@ def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
     """Return a unified diff, or "" if the rules match. Order is ignored in ``UNORDERED`` chains."""
     left, right = (
         normalize(with_client_sets(kube_proxy)),
-        normalize(without_guard_additions(onenth)),
+        normalize(without_additions(onenth)),
     )
     if left == right:
         return ""

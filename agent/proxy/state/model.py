@@ -91,9 +91,6 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     #: Whether another Service has one of this node's IPs as its own address, and takes precedence
     #: there for the node port's number. The node port is still served on the node's other IPs.
     shares_node_port: bool = False
-    #: The load balancer IPs with source ranges that are also this node's own IPs. A client that is
-    #: denied there must not go on to a node port or a hostPort with the same number.
-    restricted_node_ips: tuple[str, ...] = ()
     #: Whether the kubelet or the agent has this port on the node's IPs. The rules for external IPs
     #: and load balancer IPs then skip local addresses, which the agent may not have noticed yet.
     spares_node: bool = False

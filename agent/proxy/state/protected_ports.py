@@ -67,7 +67,7 @@ class ProtectedPorts:
     def may_affect(self, ports: Iterable[ServicePort]) -> bool:
         """Return whether ``apply`` could ever adjust or report these ports."""
         return any(
-            self._is_needed(port.port) or port.source_ranges
+            self._is_needed(port.port)
             for port in ports
             if port.external_ips or port.load_balancer_ips
         )
@@ -90,9 +90,6 @@ class ProtectedPorts:
                 if port.port in self._host_ports and port.port != SSH_PORT:
                     port = self._spare_node(port, at_host)
                 at_host.extend(self._host_port_warnings(port))
-            if port.source_ranges:
-                on_node = tuple(filter(self.host_ips.__contains__, port.load_balancer_ips))
-                port = replace(port, restricted_node_ips=on_node)
             return port
 
         adjusted = {family: tuple(map(adjust, ports[family])) for family in ports}

@@ -182,9 +182,8 @@ class _Compiler:
         for address in port.load_balancer_ips:
             self._add_external(address, "loadbalancer IP", self.fw if self.restricted else self.ext)
             if self.restricted:
-                what = f"traffic not accepted by {self.fw}"
-                self._add(DispatchChain.FIREWALL, address, what, "DROP")
-            if address in port.restricted_node_ips:
+                self._drop_untranslated(address)
+            elif port.source_ranges:  # without endpoints, there is no FW chain
                 self._end_nat(address)
 
         if port.node_port:
@@ -201,6 +200,19 @@ class _Compiler:
         note = comment(f"{self.name} {what}")
         text = rule(note, self._destination_match(address), not_node, to=target)
         self._append(place, (self.port.protocol, address, self.port.port), text)
+
+    def _drop_untranslated(self, address: str) -> None:
+        """Drop the packets that are still addressed to a load balancer IP after the FW chain.
+
+        If a host network pod listens on that very IP and port, that includes the allowed clients'.
+        """
+        port = self.port
+        if address == self.node.ip and Endpoint(address, port.port).address in self.sep:
+            note = comment(f"{self.name} traffic accepted by {self.fw}")
+            for cidr in self._allowed_sources():
+                text = rule(note, f"-s {cidr}", self._destination_match(address), to="RETURN")
+                self._append(DispatchChain.FIREWALL, (port.protocol, address, port.port), text)
+        self._add(DispatchChain.FIREWALL, address, f"traffic not accepted by {self.fw}", "DROP")
 
     def _end_nat(self, address: str) -> None:
         """Keep later nat rules from translating the packets that the filter table has to block."""
@@ -321,18 +333,23 @@ class _Compiler:
     def _firewall_chain(self) -> list[str]:
         """Return the FW rules, which pass traffic from the allowed source ranges on to EXT.
 
-        Other packets aren't DNATed, and are then dropped in the filter table.
+        Other packets leave the nat table, and are then dropped in the filter table. If the load
+        balancer IP is local, a node port or a hostPort with the same number would otherwise DNAT
+        them, and the drop would no longer match.
         """
         note = comment(f"{self.name} loadbalancer IP")
+        rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"
+        rules = [rule(note, f"-s {cidr}", to=self.ext) for cidr in self._allowed_sources()]
+        return [*rules, rule(comment(rest), to="ACCEPT")]
+
+    def _allowed_sources(self) -> list[str]:
         allowed = list(self.port.source_ranges)
         # When this node connects to a load balancer IP that is assigned to one of its interfaces,
         # the source address is that IP rather than the node IP. So if the node IP is an allowed
         # source, allow the load balancer IPs as sources too.
         if self.node.ip and any(contains(cidr, self.node.ip) for cidr in allowed):
             allowed += self.port.load_balancer_ips
-        rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"
-        rules = [rule(note, f"-s {cidr}", to=self.ext) for cidr in allowed]
-        return [*rules, comment(rest)]
+        return allowed
 
     # Endpoints ---------------------------------------------------------------------------
 

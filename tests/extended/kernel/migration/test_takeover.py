@@ -32,7 +32,7 @@ from tests.support.netns.running import (
     tables,
 )
 from tests.support.objects import generated_cluster
-from tests.support.parity_cases import UNORDERED, with_client_sets, without_guard_additions
+from tests.support.parity_cases import UNORDERED, with_client_sets, without_additions
 from tests.support.wait import until
 
 needs_ipvs = pytest.mark.skipif(
@@ -47,7 +47,7 @@ def canonical_rules(actual: Tables) -> dict[str, list[str]]:
 
     onenth's additions to the localnet guard are left out. They outlast a rollback.
     """
-    shared = without_guard_additions(actual)
+    shared = without_additions(actual)
     shown = {}
     for table in ("filter", "nat"):
         for chain, rules in shared[table].items():

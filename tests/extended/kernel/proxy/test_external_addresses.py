@@ -9,7 +9,8 @@ from agent.addresses import Family
 from agent.diagnostics.inspection import inspect_node
 from agent.diagnostics.node_report import NodeRequest
 from agent.diagnostics.target import Destination, DestinationKind
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.diagnostics.testbed.namespaces import start_server
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.loader import load
 from tests.support.commands import onenth
@@ -88,6 +89,39 @@ def test_a_denied_client_does_not_reach_a_node_port_with_the_same_number(
     ]
     with cluster.putting(*restricted, *other):
         assert outcome(cluster, NODE_IPS[0], 31234, is_denied=True) == "dropped"
+
+
+@pytest.mark.parametrize("has_endpoints", [True, False])
+def test_a_denied_client_does_not_reach_a_host_port_at_an_ip_that_the_agent_has_not_seen(
+    cluster: SmallCluster, *, has_endpoints: bool
+) -> None:
+    """The load balancer IP is local through a route, as on GCE."""
+    node, ip, pod = cluster.testbed.node, "203.0.113.8", cluster.testbed.pods[1]
+    balancer, *slices = web(cluster, ingress=[ip], loadBalancerSourceRanges=[OTHER_RANGE])
+    host_port = f"PREROUTING -d {ip} -p tcp -j DNAT --to-destination {pod.ips[0]}:{PORT}".split()
+    with cluster.putting(balancer, *(slices if has_endpoints else ())):
+        node.ip(f"route add local {ip} dev lo")
+        node.run(["iptables-nft", "-t", "nat", "-A", *host_port])
+        result = outcome(cluster, ip, is_denied=True)
+        node.run(["iptables-nft", "-t", "nat", "-D", *host_port])
+        node.ip(f"route del local {ip} dev lo")
+
+    assert result != pod.name
+
+
+@pytest.mark.parametrize(
+    ("allowed", "expected"), [(f"{CLIENT_IPS[0]}/32", "host"), (OTHER_RANGE, "dropped")]
+)
+def test_ranges_apply_to_a_host_network_pod_at_the_load_balancers_own_ip_and_port(
+    cluster: SmallCluster, allowed: str, expected: str
+) -> None:
+    ip = NODE_IPS[0]
+    spec = {"ports": [port(PORT)], "ingress": [ip], "loadBalancerSourceRanges": [allowed]}
+    objects = service("web", "10.96.3.1", **spec), endpoint_slice("web", endpoint(ip))
+    with start_server(cluster.testbed.node, "host", ports=[PORT]) as server:
+        server.read_line(60)
+        with cluster.putting(*objects):
+            assert outcome(cluster, ip, PORT, is_denied=expected == "dropped") == expected
 
 
 @pytest.mark.parametrize("field", ["externalIPs", "ingress"])

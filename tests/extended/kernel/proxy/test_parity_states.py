@@ -25,7 +25,7 @@ from tests.support.parity_cases import (
     golden_file,
     load_cases,
     parts_to_test,
-    without_guard_additions,
+    without_additions,
 )
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def states_that_differ(namespace: Namespace, backend: Backend, cases: list[Case]
         actual = tables(namespace, backend.value, rules.node.family.value)
         written = canonical_rules(desired_tables(rules))
         expected = canonical_rules(case["expected"], UNORDERED)
-        shared = canonical_rules(without_guard_additions(actual), UNORDERED)
+        shared = canonical_rules(without_additions(actual), UNORDERED)
         if canonical_rules(actual) != written or shared != expected:
             wrong.append(f"{case['name']}: {actual}")
     return wrong

@@ -108,6 +108,10 @@ _NAT_SERVICES = [
     f'-m comment --comment "<name> cluster IP" {_CLUSTER_IP} -j <internal>',
     f'-m comment --comment "<name> external IP" {_PORTAL} -j <ext>',
     f'-m comment --comment "<name> loadbalancer IP" {_PORTAL} -j (?:<ext>|<fw>)',
+    (
+        '-m comment --comment "no other DNAT at the loadbalancer IP of <name>"'
+        f" {_CLUSTER_IP} -j ACCEPT"
+    ),
     f"-m comment --comment {_LAST} -j KUBE-NODEPORTS",
 ]
 _NAT_NODEPORTS = [
@@ -127,6 +131,7 @@ _FILTER_NODEPORTS = [
     )
 ]
 _FIREWALL = [
+    f'-m comment --comment "<name> traffic accepted by <fw>" -s <from> {_CLUSTER_IP} -j RETURN',
     f'-m comment --comment "<name> traffic not accepted by <fw>" {_PORTAL} -j DROP',
     *(
         f'-d <from> -p {proto} -m comment --comment "<name> traffic not accepted by <fw>"'
@@ -160,7 +165,10 @@ _EXT = [
 ]
 _FW = [
     '-m comment --comment "<name> loadbalancer IP" -s <from> -j <ext>',
-    '-m comment --comment "other traffic to <name> will be dropped by KUBE-PROXY-FIREWALL"',
+    (
+        '-m comment --comment "other traffic to <name> will be dropped by KUBE-PROXY-FIREWALL"'
+        " -j ACCEPT"
+    ),
 ]
 _SEP = [
     "(?:-m comment --comment <name> )?-s <ip> -j KUBE-MARK-MASQ",
@@ -215,7 +223,7 @@ WRITTEN: dict[str, dict[str, list[str]]] = {
     "nat": {
         "KUBE-SERVICES": _with_tree(_NAT_SERVICES),
         "KUBE-NODEPORTS": _with_tree(_NAT_NODEPORTS),
-        "KUBE-SVC-TREE-": _with_tree(_NAT_SERVICES[:3] + _NAT_NODEPORTS),
+        "KUBE-SVC-TREE-": _with_tree(_NAT_SERVICES[:-1] + _NAT_NODEPORTS),
         "KUBE-POSTROUTING": _POSTROUTING,
         "KUBE-MARK-MASQ": ["-j MARK --or-mark <mark>"],
         "KUBE-SVC-": _BALANCE,
@@ -224,7 +232,7 @@ WRITTEN: dict[str, dict[str, list[str]]] = {
         "KUBE-FW-": _FW,
         "KUBE-SEP-": _SEP,
         "KUBE-PROXY-CANARY": ['-m comment --comment "onenth write <stamp>"'],
-        "KUBE-PROXY-PROBE": _with_tree(_NAT_SERVICES[:3] + _NAT_NODEPORTS),
+        "KUBE-PROXY-PROBE": _with_tree(_NAT_SERVICES[:-1] + _NAT_NODEPORTS),
     },
     "filter": {
         "KUBE-SERVICES": _with_tree(_FILTER_SERVICES),

@@ -352,7 +352,7 @@ RANGES: dict[str, Any] = {
 }
 LB_COMMENT = f'{CM} "shop/web:http loadbalancer IP"'
 OTHER_TRAFFIC_COMMENT = (
-    f'{CM} "other traffic to shop/web:http will be dropped by KUBE-PROXY-FIREWALL"'
+    f'{CM} "other traffic to shop/web:http will be dropped by KUBE-PROXY-FIREWALL" -j ACCEPT'
 )
 DROPPED = (
     f'{CM} "shop/web:http traffic not accepted by {FW}" -m tcp -p tcp -d 203.0.113.1 --dport 80'
