@@ -163,6 +163,10 @@ def _save_unlistable_chain(family: Family, table: str, chain: str) -> str:
     rules = read_incompatible_chain(family, table, chain)
     if rules is None:
         return ""
+    # A lone native rule that jumps would otherwise pass for onenth's unconditional jump.
+    placeholder = f"-A {chain} {UNREADABLE}"
+    if chain not in HOOKS and placeholder not in rules:
+        rules.append(placeholder)
     policy = "ACCEPT" if chain in HOOKS else "-"
     return "".join(f"{line}\n" for line in (f":{chain} {policy} [0:0]", *rules))
 

@@ -393,3 +393,11 @@ def test_a_rejected_rule_is_no_collision_beside_a_writer_that_shares_the_lock(na
     error = namespace.call(restore_error, iptables, "*nat", rule, "COMMIT")
 
     assert error.kind is RestoreErrorKind.INPUT
+
+
+def test_lone_native_jump_does_not_pass_for_an_unconditional_one(namespace: Namespace) -> None:
+    iptables = Iptables(installed_tool(Backend.NFT), Family.V4, runner=NamespaceRunner(namespace))
+    iptables.restore("*nat\n:ONE - [0:0]\n:TWO - [0:0]\nCOMMIT\n")
+    namespace.run(["nft", "add rule ip nat ONE ct mark 5 jump TWO"])
+
+    assert f"-A ONE {UNREADABLE}" in namespace.call(iptables.save_all).splitlines()
