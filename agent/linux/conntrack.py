@@ -96,6 +96,7 @@ _MAX_LOOKUPS_PER_BATCH = 32
 
 # Status bits (linux/netfilter/nf_conntrack_common.h).
 _SEEN_REPLY = 0x2
+_SRC_NAT = 0x10
 _DST_NAT = 0x20
 
 #: For each protocol, its CTA_PROTOINFO_* attribute type and the number of its ESTABLISHED state
@@ -293,6 +294,19 @@ def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
             connection.message
         ):
             yield connection
+
+
+def answered_udp_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
+    """Stream the UDP flows that weren't DNATed and have seen a reply."""
+    body = _status_filter(_SEEN_REPLY, mask=_DST_NAT | _SEEN_REPLY)
+    for flow in connections(family, "udp", body):
+        if flow.destination == flow.endpoint and _has_seen_reply(flow.message):
+            yield flow
+
+
+def is_unanswered_without_snat(entry: ConntrackEntry) -> bool:
+    """Return whether an entry still has its client's source address, and hasn't seen a reply."""
+    return not int.from_bytes(value(entry.message, _STATUS), "big") & (_SEEN_REPLY | _SRC_NAT)
 
 
 def identity(family: Family, entry: ConntrackEntry) -> bytes:

@@ -131,6 +131,9 @@ class UntranslatedCleaner(Cleaner):
     Such an entry has no DNAT, so it blackholes every later packet, and each of those renews it.
     The rules may have been missing without the agent seeing it, if another program flushed them and
     then restored its own copy. The kernel filters this dump, so it is cheap enough to repeat.
+
+    If that may have happened, a UDP flow that something else has answered, such as a server on the
+    node, is deleted too. It would stay with that server for as long as the client keeps sending.
     """
 
     _checks_disturbances = True
@@ -142,15 +145,24 @@ class UntranslatedCleaner(Cleaner):
         return not _translated(change.after) <= _translated(change.before)
 
     def _stale(
-        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
+        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
     ) -> Iterator[Sequence[ConntrackEntry]]:
+        def has_endpoints(entry: ConntrackEntry) -> bool:
+            destination = current.at("udp", entry.destination)
+            return destination is not None and bool(destination.selected)
+
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at(entry.protocol, entry.destination)
             # An external IP can also be its own endpoint, which needs no translation.
             return destination is not None and not destination.serves(entry.endpoint)
 
-        entries = conntrack.unanswered_without_dnat(family) if current.services() else ()
-        return itertools.batched(
+        if not current.services():
+            return
+        entries = conntrack.unanswered_without_dnat(family)
+        if any(event.is_disturbed for event in events):
+            answered = filter(has_endpoints, conntrack.answered_udp_without_dnat(family))
+            entries = itertools.chain(entries, answered)
+        yield from itertools.batched(
             filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH, strict=False
         )
 

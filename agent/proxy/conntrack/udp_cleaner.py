@@ -40,7 +40,8 @@ class UdpCleaner(Cleaner):
     it is only stale if it leads to an endpoint that a Service has just had at that address, or had
     there in the rules that the agent found when it started. That includes a node port on an IP that
     has stopped serving node ports. A flow to a load balancer IP is also stale if the Service's
-    source ranges deny its client.
+    source ranges deny its client. After a repair, so is an unanswered flow that has missed its
+    masquerading, because it began while another program had emptied POSTROUTING.
 
     An ejected node may be back in seconds, so flows to it are kept unless their Service is at
     ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
@@ -72,6 +73,7 @@ class UdpCleaner(Cleaner):
             for address in port.port.socket_addresses:
                 former_at[address].append(port)
 
+        is_after_repair = any(event.is_repair for event in events)
         firewall = _Firewall(family, self._node_ip.get(family, ""))
 
         def had_endpoint(address: SocketAddress, endpoint: tuple[str, int]) -> bool:
@@ -87,7 +89,8 @@ class UdpCleaner(Cleaner):
                     destination = current.at("udp", ("", port)) or destination
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
                 is_denied = firewall.denies(entry, destination.port)
-                return is_ejected or is_denied or not destination.serves(entry.endpoint)
+                is_stuck = is_after_repair and _lacks_snat(entry, destination)
+                return is_ejected or is_denied or is_stuck or not destination.serves(entry.endpoint)
             is_translated = entry.endpoint != entry.destination
             if current.is_cluster_ip(ip):
                 return is_translated
@@ -164,6 +167,16 @@ class _Firewall:
             return False
         # If a load balancer IP is on one of its interfaces, the node connects from that IP.
         return not (self._node_ip and client in port.load_balancer_ips and self._node_ip in ranges)
+
+
+def _lacks_snat(entry: ConntrackEntry, destination: PortEndpoints) -> bool:
+    """Return whether an external flow waits for another node's replies, which bypass this one."""
+    port = destination.port
+    if port.external_local or entry.destination[0] == port.cluster_ip:
+        return False
+    endpoint = destination.serving_endpoint(entry.endpoint[0])
+    is_remote = endpoint is not None and not endpoint.local
+    return is_remote and conntrack.is_unanswered_without_snat(entry)
 
 
 def _uses_node_port_on_closed_ip(entry: ConntrackEntry, current: Destinations) -> bool:

@@ -201,6 +201,8 @@ class DestinationsChanged(NamedTuple):
     is_disturbed: bool = False
     #: The addresses whose earlier rules have just been removed. Implies ``is_restored``.
     abandoned: AbandonedAddresses | None = None
+    #: Whether this sync has reverted another program's change. Implies ``is_restored``.
+    is_repair: bool = False
 
 
 class NodesProbed(NamedTuple):

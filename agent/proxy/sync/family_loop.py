@@ -164,7 +164,7 @@ class FamilyLoop:
             self._take_over()
 
         abandoned = self._abandoned if is_first else None
-        self._publish_destinations(pending, abandoned, is_restored=full or is_repair)
+        self._publish_destinations(pending, abandoned, is_full=full, is_repair=is_repair)
         seconds = self.clock() - started
         changed = [change.service for change in pending.changes]
         triggers = self.triggers.take(trigger_count)
@@ -190,7 +190,8 @@ class FamilyLoop:
         pending: PendingChanges,
         abandoned: events.AbandonedAddresses | None,
         *,
-        is_restored: bool,
+        is_full: bool,
+        is_repair: bool,
     ) -> None:
         """Pass the new endpoints to conntrack cleanup and failover, once they are in the rules.
 
@@ -198,13 +199,18 @@ class FamilyLoop:
         to the removed endpoint again.
         """
         quarantined = frozenset(self.syncer.quarantine.entries)
-        is_restored |= not self.destinations.quarantined <= quarantined
+        is_restored = is_full or is_repair or not self.destinations.quarantined <= quarantined
         changes = self.destinations.apply(pending)
         self.destinations.quarantined = quarantined
         self._has_begun_ejecting = False
         self.report(
             events.DestinationsChanged(
-                self.name, self.destinations, changes, is_restored, abandoned=abandoned
+                self.name,
+                self.destinations,
+                changes,
+                is_restored,
+                abandoned=abandoned,
+                is_repair=is_repair,
             )
         )
 

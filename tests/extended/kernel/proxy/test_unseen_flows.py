@@ -6,8 +6,8 @@ import signal
 import pytest
 
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES, flows
-from tests.support.objects import endpoint_slice, port, service
+from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES, add_flows, flows
+from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
 
 #: For each IP family, the start of the addresses of Services, external IPs and pods.
@@ -16,12 +16,13 @@ PREFIXES = {
     "ipv6": ("fd00:97::", "2001:db8:e::", "fd00:64::"),
 }
 NODE_IPS = dict(zip(PREFIXES, HOST_IPS, strict=True))
+SCANS = "kubeproxy_conntrack_reconciler_sync_duration_seconds_count"
 
 
-def add_flow(host, client_port, destination, endpoint):
+def add_flow(host, client_port, destination, pod):
     client = "fd00:64::99" if ":" in destination[0] else "10.64.0.99"
     request = f"-s {client} --sport {client_port} -d {destination[0]} --dport {destination[1]}"
-    reply = f"-r {endpoint[0]} --reply-port-src {endpoint[1]} -q {client}"
+    reply = f"-r {pod[0]} --reply-port-src {pod[1]} -q {client}"
     command = f"conntrack -I -p udp -t 600 {request} {reply} --reply-port-dst {client_port}"
     host.namespace.run(command.split())
 
@@ -125,3 +126,39 @@ def test_a_flow_from_a_flush_that_another_program_undid_is_deleted(host, backend
     agent.send(signal.SIGCONT)
 
     until(lambda: not untranslated(), what=agent.recent_log)
+
+
+def put_remote_dns(host):
+    ports = [port(53, protocol="UDP", node_port=30053)]
+    remote = endpoint("10.64.0.1", "another-node")
+    host.api.put(
+        service("dns", "10.97.0.1", type="NodePort", ports=ports),
+        endpoint_slice("dns", remote, ports=[port(8080, protocol="UDP")]),
+    )
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_udp_flow_that_a_server_on_the_node_answered_meanwhile_is_deleted(host, backend):
+    """Any commit may have been such a flush."""
+    put_remote_dns(host)
+    agent = host.agent("--iptables-sync-period=1s", backend=backend).start()
+    until(lambda: agent.metric(SCANS, ip_family="IPv4"))  # that of the first sync
+    node_port = NODE_IPS["ipv4"], 30053
+    add_flows(host.namespace, node_port, node_port, 1)
+    host.namespace.run(["nft", "add table ip theirs"])
+
+    until(lambda: not client_ports(host, "ipv4"), what=agent.recent_log)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_repair_deletes_only_the_udp_flow_that_missed_its_masquerading(host, backend):
+    put_remote_dns(host)
+    agent = host.agent(backend=backend).start()
+    add_flow(host, 5000, (NODE_IPS["ipv4"], 30053), ("10.64.0.1", 8080))
+    add_flow(host, 6000, ("10.97.0.1", 53), ("10.64.0.1", 8080))  # a pod's needs none
+    flush = f"iptables-{backend} -t nat -F POSTROUTING"
+    if backend == NFTABLES:
+        flush = "nft flush chain ip onenth nat-postrouting"
+    host.namespace.run(flush.split())
+
+    until(lambda: client_ports(host, "ipv4") == {6000}, what=agent.recent_log)
