@@ -29,7 +29,7 @@ from agent.errors import KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.loader import settings_options
-from agent.text import group_by, pluralize, unique, wrap_paragraph
+from agent.text import abbreviate_list, group_by, pluralize, unique, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -64,13 +64,17 @@ def as_text(explanation: Explanation) -> Iterator[str]:
         yield from wrap_paragraph(f"But {finding.text} (should be: {finding.expected})", 0, 2)
     if explanation.traffic:
         yield from _traffic_lines(explanation.traffic)
+        yield from _result_lines(explanation.traffic, has_fault=explanation.has_fault)
     elif not explanation.has_fault:
         yield _ONLY_RULES
 
 
 def _share_lines(port: PortRules) -> Iterator[str]:
     """Yield each endpoint's share, once for all the destinations that have the same ones."""
-    groups = group_by(port.destinations, lambda rule: repr((rule.endpoints, rule.local_endpoints)))
+    groups = group_by(
+        port.destinations,
+        lambda rule: repr((rule.endpoints, rule.local_endpoints, rule.is_blocked)),
+    )
     for rules in groups.values():
         labels = ", ".join(destination_of(port.family, rule).label for rule in rules)
         rule = rules[0]
@@ -79,8 +83,10 @@ def _share_lines(port: PortRules) -> Iterator[str]:
         if rule.endpoints and rule.local_endpoints:
             yield "From outside the cluster, as externalTrafficPolicy is Local:"
         yield from _shares(rule.local_endpoints)
-        if not (rule.endpoints or rule.local_endpoints):
+        if rule.is_blocked:
             yield "  no endpoints, so they are rejected or dropped"
+        elif not (rule.endpoints or rule.local_endpoints):
+            yield "  the rules are incomplete, and lead to no endpoint: run 'onenth verify'"
         if rule.has_affinity:
             yield "Session affinity: these shares are for new clients. Others keep their endpoint."
 
@@ -107,9 +113,18 @@ def _traffic_lines(traffic: Traffic) -> Iterator[str]:
     for sentence in traffic.skipped:
         yield from wrap_paragraph(sentence, 0, 2)
 
+
+def _result_lines(traffic: Traffic, *, has_fault: bool) -> Iterator[str]:
+    """Yield the closing lines. ``has_fault`` includes the problems that no probe has met."""
+    cells = traffic.cells
     summary = judge.summary(cells, lambda source: source.label)
-    if cells and not (summary or traffic.has_fault):
+    if failed := [str(each.target) for each in traffic.connections if each.has_failed]:
+        cause = f"connections to {abbreviate_list(failed)} fail even from their own node"
+        summary = "; ".join(filter(None, (cause, summary)))
+    elif cells and not (summary or traffic.has_fault):
         summary = judge.success(cell.path.destination for cell in cells)
+        if has_fault:
+            summary += " where they were probed, but see the problem above"
     if summary:
         yield from wrap_paragraph(f"Result: {summary}.", 0, 2)
     if not traffic.has_fault:

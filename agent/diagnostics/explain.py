@@ -213,7 +213,7 @@ def _loopback_messages(
         yield (
             f"node ports on {target.address} are off: set iptables.localhostNodePorts"
             " (ONENTH_IPTABLES_LOCALHOST_NODEPORTS) to true. In nftables mode, or if"
-            " nodePortAddresses is set, also add localhost to nodePortAddresses"
+            " nodePortAddresses is set, also add localhost to that list, as in primary,localhost"
         )
 
 

@@ -52,6 +52,7 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
             session affinity doesn't pin, such as ``1/3`` or ``1/1``, in the order of the rules.
         local_endpoints: The same, for the endpoints on this node that a Local policy selects.
         has_affinity: Whether returning clients keep their endpoint, whatever its share.
+        is_blocked: Whether its only rule rejects or drops packets, for lack of an endpoint.
     """
 
     service: str
@@ -63,6 +64,7 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
     endpoints: dict[str, str] = {}
     local_endpoints: dict[str, str] = {}
     has_affinity: bool = False
+    is_blocked: bool = False
 
 
 class EndpointRule(NamedTuple):

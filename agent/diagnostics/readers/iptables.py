@@ -232,9 +232,9 @@ class IptablesReader:
         for table, root in (("nat", SERVICES), ("filter", SERVICES), ("filter", EXTERNAL_SERVICES)):
             for service, key, rule in self._table(family, table).dispatch_rules(root):
                 is_external = root == EXTERNAL_SERVICES or rule.target.startswith((EXT, FW))
-                found.setdefault(
-                    key, (ProgrammedDestination(service, *key, is_external), rule.target)
-                )
+                is_blocked = table == "filter"
+                each = ProgrammedDestination(service, *key, is_external, is_blocked=is_blocked)
+                found.setdefault(key, (each, rule.target))
         selected = [(each, chain) for each, chain in found.values() if not select or select(each)]
 
         nat = self._table(family, "nat")

@@ -253,6 +253,7 @@ def _read_destinations(
         found[key] = replace(
             destination,
             algorithm=chains.algorithm_of(element.chain),
+            is_blocked=element.map in _UNAVAILABLE,
             endpoints=by_policy[False],
             local_endpoints=by_policy[True],
             has_affinity=any(map(has_affinity, map(cascade, table.targets(element.chain)))),

@@ -1,6 +1,7 @@
 """Test ``onenth explain`` on a node. test_probes.py covers the faults that probes find."""
 
 import json
+import re
 import socket
 import sys
 from typing import TYPE_CHECKING
@@ -90,6 +91,21 @@ def test_a_service_without_endpoints_fails(node: Node) -> None:
     load_service(node)
 
     assert "no endpoints, so they are rejected" in node.onenth("explain", WEB, status=1).stdout
+
+
+def test_a_flushed_chain_is_not_taken_for_a_service_without_endpoints(node: Node) -> None:
+    chain = re.search(r"KUBE-SVC-\w+", node.onenth("explain", WEB).stdout)[0]
+    node.namespace.run(["iptables-nft", "-t", "nat", "-F", chain])
+
+    assert "the rules are incomplete" in node.onenth("explain", WEB, status=1).stdout
+
+
+def test_the_result_starts_with_the_endpoints_at_which_nothing_listens(node: Node) -> None:
+    load_service(node, "10.64.0.11")
+
+    output = " ".join(node.onenth("explain", WEB, "--connect", status=1).stdout.split())
+
+    assert "Result: connections to 10.64.0.11:8080/tcp fail even from their own node" in output
 
 
 def test_targets_are_completed_from_the_rules(node: Node) -> None:

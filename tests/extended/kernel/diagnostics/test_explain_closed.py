@@ -86,6 +86,16 @@ def test_a_denied_ip_family_comes_first(cluster: SmallCluster, target: str) -> N
     assert status == 1
 
 
+def test_the_result_is_no_plain_pass_if_an_address_is_ignored(cluster: SmallCluster) -> None:
+    ignored = service("ignored", "10.96.3.2", externalIPs=["203.0.113.2"])
+    cluster.put(ignored, endpoint_slice("ignored", endpoint(cluster.testbed.pods[0].ips[0])))
+    until(lambda: "203.0.113.2" in str(cluster.agent.get("/statusz", 10249).body))
+
+    output = cluster.testbed.node.call(onenth, "explain", "default/ignored", "--connect").output
+
+    assert "were probed, but see the problem above" in " ".join(output.split())
+
+
 @pytest.mark.parametrize("arguments", [OPEN_IP, EXTERNAL_IP, "30777", "default/lb --from node"])
 def test_the_other_addresses_pass(cluster: SmallCluster, arguments: str) -> None:
     assert explain(cluster, arguments)[0] == 0

@@ -122,7 +122,9 @@ def test_every_destination_is_listed_with_or_without_endpoints(
     node.load(web(*pods, **LOAD_BALANCER))
 
     assert sorted(node.destinations(), key=lambda each: each.address) == [
-        ProgrammedDestination("shop/web:http", "tcp", *place, endpoints=THIRDS if pods else {})
+        ProgrammedDestination(
+            "shop/web:http", "tcp", *place, endpoints=THIRDS if pods else {}, is_blocked=not pods
+        )
         for place in (
             ("", 30080, True),
             ("10.96.0.1", 80, False),
