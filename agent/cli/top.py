@@ -242,8 +242,8 @@ def top(
     also flags endpoints that refuse connections, are unresponsive, or were ejected because their
     node is unreachable. Services at which connections failed in the last minute are listed first.
 
-    Requires root. With -o json, each update is printed as one line. The exit status is 2 if the
-    counters cannot be read, or if onenth is not this node's Service proxy.
+    Requires root. Without --once, -o json prints each update as one line. The exit status is 2 if
+    the counters cannot be read, or if onenth is not this node's Service proxy.
 
     \b
     Example: onenth top -n shop --sort established

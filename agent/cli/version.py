@@ -28,6 +28,8 @@ _LIBRARIES = (
 def version(output: str) -> None:
     """Print the versions of onenth, Python, tools and libraries.
 
+    onenth's has its commit after the "+".
+
     \b
     Example: onenth version -o json
     """

@@ -232,7 +232,8 @@ class FailingService(FailureCount, frozen=True):
     since: str  # when the first failure was counted, as an RFC 3339 timestamp
 
     def __str__(self) -> str:
-        return f"{self.service} {self.port}: {self.reason}, {self.connections:,} since {self.since}"
+        count = f"{self.connections:,} since {self.since}, last {self.idle} s ago"
+        return f"{self.service} {self.port}: {self.reason}, {count}"
 
 
 def worst_first[Row: FailureCount](rows: Iterable[Row]) -> list[Row]:

@@ -53,7 +53,7 @@ def test_status_says_since_when_a_service_has_been_failing(harness: Harness) -> 
 
     (row,) = harness.status.failing_services
     assert (row.age, row.idle) == (23, 3)
-    assert f"default/web 80/TCP: refused, 5 since {since}" in harness.text()
+    assert f"default/web 80/TCP: refused, 5 since {since}, last 3 s ago" in harness.text()
 
 
 def test_quiet_minute_ends_an_outage_but_not_its_series(harness: Harness) -> None:
