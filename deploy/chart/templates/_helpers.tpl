@@ -1,7 +1,7 @@
 {{- /*
 Helm deletes a null value along with its default, and a section whose keys are all commented out is
 null. So the templates allow for a missing "migration" or "kubeProxyConfig", which are off by default.
-The schema requires the chart's other sections, and each switch that is on by default.
+The schema requires the chart's other sections.
 */ -}}
 
 {{- define "onenth.namespace" -}}

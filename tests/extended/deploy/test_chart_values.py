@@ -178,16 +178,19 @@ def test_null_means_the_defaults_of_a_feature_that_is_off_by_default(null: str, 
 
 @pytest.mark.parametrize(
     "path",
-    [
-        *("image", "monitoring", "rbac", "serviceAccount", "sysctls"),
-        *("rbac.create", "serviceAccount.create", "sysctls.enabled"),
-        *(f"monitoring.{part}.enabled" for part in MONITORING),
-    ],
+    ["image", "monitoring", "rbac", "serviceAccount", "sysctls", "sysctls.enabled"],
 )
 def test_a_null_that_would_turn_off_a_default_is_an_error_that_names_the_key(path: str) -> None:
     done = helm.run("template", helm.CHART, f"--set={path}=null")
 
     assert f"missing property '{path.rpartition('.')[2]}'" in done.stderr
+
+
+@pytest.mark.parametrize("section", ["rbac", "serviceAccount"])
+def test_a_null_switch_is_off(section: str) -> None:
+    null, off = (f"{section}: {{create: {value}}}" for value in ("null", "false"))
+
+    assert helm.manifests(null) == helm.manifests(off)
 
 
 def test_resource_limits_can_be_set_to_null() -> None:
