@@ -33,6 +33,11 @@ of 2 s and with the far end listening, if its probe failed or left the node with
 endpoint. The repeat stands. For UDP, the far end already listens in the first round, which usually
 saves the second. In each round, one accepted probe per remote endpoint is sent again at the MTU.
 
+**A pod gets one challenge per cluster IP in each round, if a UDP probe to it got through.** That is
+a SYN-ACK and a ping from the cluster IP, to which either answer will do. They are sent and awaited
+right at the pod's interface, so a policy that only allows UDP doesn't matter. The trace table then
+drops the answers, before conntrack sees them.
+
 **Each sampled endpoint gets one plain connection from its own node.** That tells a dead pod from a
 dead network, and finds closed UDP ports. Other plain connections only stand in for probes: on a
 node that can't trace, and to a server on the internet.
@@ -41,9 +46,10 @@ What the results mean (``fate.py`` and ``judge.py``)
 ----------------------------------------------------
 
 **A cell passes** if a SYN-ACK comes from one of the Service's endpoints and leaves on the client's
-interface, from the address that the client called. A pod that calls a cluster IP must also send its
-RST through the node, which tests the pod's own routes. A UDP cell passes if the endpoint's node
-hands the datagram to a pod or to itself, which is worded as "datagrams arrive".
+interface, from the address that the client called. A UDP cell passes if the endpoint's node hands
+the datagram to a pod or to itself, which is worded as "datagrams arrive". A pod that calls a
+cluster IP must also show that its own routes lead to the node: with its RST to the SYN-ACK or, for
+UDP, by answering the challenge.
 
 **A cell fails** if, twice, its probe is stopped, lost, refused or unanswered, misses the
 masquerading that it needs, or is DNATed to something that isn't an endpoint. If the far end wasn't

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.diagnostics.probe import packets
 from agent.diagnostics.probe.model import RUN_MASK, Origin
+from agent.diagnostics.probe.send import ANSWER_SECONDS, pod_answers
 from agent.diagnostics.probe.trace import DROP
-from agent.failover.packets import SYN
+from agent.failover.packets import ACK, SYN
 from agent.proxy.state.model import TRACE_TABLE
 
 if TYPE_CHECKING:
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
 #: How long to wait for replies.
 _REPLY_SECONDS = 1.5
-#: How long to wait for a pod to reset a SYN-ACK. A sandboxed pod does that in user space.
-_RESET_SECONDS = 0.5
 _POLL_SECONDS = 0.05
 #: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
 _MAX_JOURNEYS = 2000
@@ -43,6 +42,16 @@ class Packet(NamedTuple):
         addresses = (self.ip, self.port), (target.address, target.port)
         sequence, size = self.probe.sequence + offset, self.size if flags == SYN else 0
         self.send(packets.build(*addresses, target.protocol, sequence, flags, size=size))
+
+    def challenge(self) -> bool:
+        """Return whether the client pod answers a SYN-ACK or a ping from the probe's destination.
+
+        A stateful firewall in the pod may drop the first, and a pod may ignore the second.
+        """
+        target, sequence = self.probe.path.destination, self.probe.sequence
+        addresses = (target.address, target.port), (self.ip, self.port)
+        both = (packets.build(*addresses, kind, sequence, SYN | ACK) for kind in ("tcp", "icmp"))
+        return pod_answers(self.ip, both, sequence)
 
 
 class Journeys:
@@ -108,7 +117,7 @@ class Journeys:
                 packet.transmit(packets.RST, offset=1)
             elif is_half_open and packet.probe.path.needs_pod_route:
                 resets.add(packet.probe.sequence + 1)
-        self.collect(trace, _RESET_SECONDS, until=resets)
+        self.collect(trace, ANSWER_SECONDS, until=resets)
 
 
 def _is_final(event: Event) -> bool:

@@ -111,14 +111,12 @@ class FateReader:
             met_policy=any(map(_is_policy, request)),
         )
 
-    def without_reset(self, fate: Fate, request: Sequence[Event]) -> Fate:
-        """Qualify the fate of a pod's probe for a cluster IP, given that the pod sent no RST here.
+    def without_answer(self, fate: Fate, request: Sequence[Event]) -> Fate:
+        """Qualify the fate of a pod's probe for a cluster IP, given that no answer came from it.
 
         A probe is injected behind the pod's own routes, but the RST with which the pod answers a
-        SYN-ACK has to take them. UDP has no such packet, so only the subnet can raise a doubt.
+        SYN-ACK has to take them, and so does its answer to a challenge.
         """
-        if fate.has_failed or fate.outcome is Outcome.UNSEEN:
-            return fate
         sent, is_tcp = request[0], fate.outcome is Outcome.ACCEPTED
         ips = ip_address(sent.headers.source), ip_address(sent.headers.destination)
         for route in self._routes(Family.of(sent.headers.source)):
@@ -127,7 +125,7 @@ class FateReader:
                 text = f"the pods' subnet {route.network} overlaps the cluster IPs"
                 return replace(fate, outcome=Outcome.LOST if is_tcp else Outcome.UNSEEN, text=text)
         text = "the pod's reply to a probe didn't reach its node; check its routes and own firewall"
-        return replace(fate, outcome=Outcome.UNSEEN, text=text) if is_tcp else fate
+        return replace(fate, outcome=Outcome.UNSEEN, text=text)
 
     def leaves_node(self, last: Event) -> bool:
         """Return whether a packet that got through the node went on to another host."""

@@ -76,6 +76,11 @@ class Path(msgspec.Struct, frozen=True, omit_defaults=True):
         return is_cluster_ip and self.source.origin is Origin.POD
 
     @property
+    def needs_challenge(self) -> bool:
+        """Whether those routes need a test of their own, because no SYN-ACK will come."""
+        return self.needs_pod_route and self.destination.protocol == "udp"
+
+    @property
     def unaimed(self) -> Path:
         """The same client's path to the same address, on which the Service's rules decide."""
         return Path(self.source, self.destination)

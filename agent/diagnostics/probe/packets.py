@@ -1,6 +1,7 @@
 """Build probes, and decode the packet headers that come with trace events.
 
-The formats are defined in RFC 768 (UDP), 791 (IPv4), 8200 (IPv6) and 9293 (TCP).
+The formats are defined in RFC 768 (UDP), 791 (IPv4), 792 and 4443 (ICMP), 8200 (IPv6) and 9293
+(TCP).
 """
 
 import socket
@@ -25,6 +26,7 @@ _TCP_DATA_OFFSET = 6 << 4
 _TCP_WINDOW = 64240
 _IPV4_HEADER_BYTES = 20
 _IPV6_HEADER_BYTES = 40
+_ECHO_REQUEST, _ECHO_REQUEST_V6 = 8, 128
 
 
 class Headers(NamedTuple):
@@ -62,29 +64,38 @@ def build(
 ) -> bytes:
     """Return an IPv4 or IPv6 packet between two ``(IP, port)`` pairs, for ``tcp`` or ``udp``.
 
-    A TCP packet is padded with zeros to ``size`` bytes, which a server ignores in a SYN.
+    A TCP packet is padded with zeros to ``size`` bytes, which a server ignores in a SYN. With the
+    ACK flag, it also acknowledges ``sequence``. The protocol ``icmp`` gives a ping, without ports.
     """
     (source_ip, source_port), (destination_ip, port) = source, destination
-    if protocol == "tcp":
-        fields = source_port, port, sequence, 0, _TCP_DATA_OFFSET, flags, _TCP_WINDOW
+    is_ipv6 = ":" in source_ip
+    ping_number = socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP
+    number = ping_number if protocol == "icmp" else PROTOCOL_NUMBERS[protocol]
+    if protocol == "icmp":
+        before_checksum = bytes((_ECHO_REQUEST_V6 if is_ipv6 else _ECHO_REQUEST, 0))
+        after_checksum = struct.pack("!I", sequence)
+    elif protocol == "tcp":
+        acknowledged = sequence if flags & ACK else 0
+        fields = source_port, port, sequence, acknowledged, _TCP_DATA_OFFSET, flags, _TCP_WINDOW
         before_checksum = struct.pack("!HHIIBBH", *fields)
         after_checksum = bytes(2) + _MSS_OPTION
     else:
         before_checksum = struct.pack("!HHH", source_port, port, UDP_LENGTH)
         after_checksum = struct.pack("!I", sequence)
 
-    number = PROTOCOL_NUMBERS[protocol]
     length = len(before_checksum) + 2 + len(after_checksum)
-    ip_header_bytes = _IPV6_HEADER_BYTES if ":" in source_ip else _IPV4_HEADER_BYTES
+    ip_header_bytes = _IPV6_HEADER_BYTES if is_ipv6 else _IPV4_HEADER_BYTES
     padding = max(0, size - ip_header_bytes - length)
     length += padding
     addresses = ip_address(source_ip).packed + ip_address(destination_ip).packed
-    covered = addresses + struct.pack("!HH", number, length) + before_checksum + after_checksum
+    has_pseudo_header = number != socket.IPPROTO_ICMP
+    covered = addresses + struct.pack("!HH", number, length) if has_pseudo_header else b""
+    covered += before_checksum + after_checksum
     # In UDP, a checksum of 0 means that there is none, so use its other representation.
     segment = before_checksum + struct.pack("!H", checksum(covered) or 0xFFFF) + after_checksum
     segment += bytes(padding)  # zeros don't change a checksum
 
-    if ":" in source_ip:
+    if is_ipv6:
         return struct.pack("!B3xHBB", 0x60, length, number, _TTL) + addresses + segment
     header = struct.pack("!BxH4xBB", 0x45, _IPV4_HEADER_BYTES + length, _TTL, number)
     return header + struct.pack("!H", checksum(header + addresses)) + addresses + segment

@@ -14,7 +14,14 @@ from agent.diagnostics.probe.exchange import Journeys, Packet
 from agent.diagnostics.probe.fate import FateReader
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, Probe, ProbeReport
 from agent.diagnostics.probe.send import find_ingress, injector, local_sender, smallest_mtu
-from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script, undeclared_script
+from agent.diagnostics.probe.table import (
+    Aim,
+    Forgery,
+    aim_script,
+    challenge_script,
+    trace_script,
+    undeclared_script,
+)
 from agent.diagnostics.probe.trace import TraceSocket
 from agent.errors import KernelError, RestoreError
 from agent.linux.nft.runner import NftRunner
@@ -78,6 +85,8 @@ class _Prober:
         self._journeys = Journeys(batch.run)
         self._senders: dict[tuple[Origin, str], Send | None] = {}
         self._fates: dict[int, Fate] = {}
+        #: Whether a pod answered the challenge from a cluster IP, by their two IPs.
+        self._answers: dict[tuple[str, str], bool] = {}
         self._skipped: list[str] = []
 
     def probe(self, delay: float | None) -> ProbeReport:
@@ -128,9 +137,23 @@ class _Prober:
         journeys, sequence, path = self._journeys, packet.probe.sequence, packet.probe.path
         untranslated = path.destination if self._needs_dnat(path.destination) else None
         fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], untranslated)
-        if path.needs_pod_route and sequence + 1 not in journeys.finished:
-            return reader.without_reset(fate, journeys.requests[sequence])
+        may_pass = not (fate.has_failed or fate.outcome is Outcome.UNSEEN)
+        if may_pass and path.needs_pod_route and not self._has_pod_route(packet):
+            return reader.without_answer(fate, journeys.requests[sequence])
         return fate
+
+    def _has_pod_route(self, packet: Packet) -> bool:
+        """Return whether a packet of the pod's own reached this node, bound for the cluster IP."""
+        if not packet.probe.path.needs_challenge:
+            return packet.probe.sequence + 1 in self._journeys.finished
+        key = packet.ip, packet.probe.path.destination.address
+        if key not in self._answers:
+            self._answers[key] = False
+            try:
+                self._answers[key] = packet.challenge()
+            except KernelError as error:  # the pod may have been deleted in the meantime
+                self._skipped.append(f"The routes of {packet.ip} were not tested: {error}.")
+        return self._answers[key]
 
     def _repeat_at_full_size(
         self, trace: TraceSocket, reader: FateReader, sent: Iterable[Packet]
@@ -205,16 +228,21 @@ class _Prober:
         settings = self._config.iptables  # these two also apply in nftables mode
         tracing = aiming = ""
         for family in families:
-            forgeries, aims = [], []
+            forgeries, aims, challenges = [], [], ""
             for probe, ip, port, *_ in (each for each in prepared if Family.of(each.ip) is family):
                 path = probe.path
                 if path.source.origin is Origin.OUTSIDE:
                     forgeries.append(Forgery(ip, port, path.destination.protocol, probe.sequence))
+                if path.needs_challenge:
+                    cluster_ip = path.destination.address
+                    challenges += challenge_script(family, seconds, cluster_ip, probe.sequence)
                 if path.aim:
                     is_masqueraded = path.is_masqueraded or settings.masquerade_all
                     aims.append(Aim(ip, probe.sequence, path.aim, is_masqueraded))
             inside = _inside(family, {forgery.ip for forgery in forgeries}) if forgeries else ()
-            tracing += trace_script(family, self._batch.run, seconds, forgeries, inside)
+            tracing += (
+                trace_script(family, self._batch.run, seconds, forgeries, inside) + challenges
+            )
             aiming += aim_script(family, seconds, aims, settings.masquerade_bit) if aims else ""
 
         nft = NftRunner(self._runner)

@@ -7,8 +7,10 @@ All functions raise KernelError if the kernel refuses, for example without CAP_N
 """
 
 import contextlib
+import ctypes
 import errno
 import ipaddress
+import select
 import socket
 import struct
 import time
@@ -24,7 +26,7 @@ from agent.linux.pyroute2_query import query
 from agent.migration import probe_leftovers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     #: Sends an IP packet.
     Send = Callable[[bytes], object]
@@ -42,6 +44,13 @@ _NEIGHBOR_SECONDS = 1.0
 _RTM_F_FIB_MATCH = 0x2000
 #: The tc handle of a clsact qdisc's egress hook.
 _CLSACT_EGRESS = 0xFFFFFFF3
+#: How long to wait for a pod's answer, such as an RST. A sandboxed pod sends it from user space.
+ANSWER_SECONDS = 0.5
+#: Where an IP packet has its TCP sequence number, or a ping's identifier and sequence number.
+_NUMBER_OFFSETS = {Family.V4: 24, Family.V6: 44}
+_SO_ATTACH_FILTER, _SOL_PACKET, _PACKET_QDISC_BYPASS = 26, 263, 20
+#: Classic BPF instructions (``linux/filter.h``).
+_LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 
 
 class Ingress(NamedTuple):
@@ -93,6 +102,33 @@ def injector(family: Family, ingress: Ingress) -> Iterator[Send]:
     with _open_socket(socket.AF_PACKET, 0) as raw, probe_leftovers.scratch_interface() as name:
         query("adding a tc filter (sch_ingress, cls_u32, act_mirred)", IPRoute, redirect)
         yield send
+
+
+def pod_answers(ip: str, packets: Iterable[bytes], number: int) -> bool:
+    """Hand packets to a pod, and return whether it sends the node an answer that has ``number``.
+
+    Both happen right at the pod's interface, where no NetworkPolicy or host firewall has a say.
+    """
+    family, ingress = Family.of(ip), find_ingress(Origin.POD, ip, fallback=ip)
+    instructions = (
+        (_LOAD_WORD, 0, 0, _NUMBER_OFFSETS[family]),
+        (_JUMP_IF_EQUAL, 0, 1, number),
+        (_RETURN, 0, 0, 1),
+        (_RETURN, 0, 0, 0),
+    )
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *i) for i in instructions))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    try:
+        name = socket.if_indextoname(ingress.interface)
+        with _open_socket(socket.AF_PACKET, 0, socket.SOCK_DGRAM) as link:
+            link.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
+            link.setsockopt(_SOL_PACKET, _PACKET_QDISC_BYPASS, 1)
+            link.bind((name, _ETH_P_ALL))
+            for packet in packets:
+                link.sendto(packet, (name, _ETHERTYPES[family], 0, 0, ingress.macs[6:]))
+            return bool(select.select([link], [], [], ANSWER_SECONDS)[0] and link.recv(1))
+    except OSError as error:
+        raise error_from_errno(f"sending to {ip}", error.errno or errno.EIO) from error
 
 
 def find_ingress(origin: Origin, ip: str, fallback: str) -> Ingress:
@@ -155,9 +191,9 @@ def _bridge_port(routes: IPRoute, link: Any, mac: str) -> int:
     return index
 
 
-def _open_socket(family: int, protocol: int) -> socket.socket:
+def _open_socket(family: int, protocol: int, kind: int = socket.SOCK_RAW) -> socket.socket:
     try:
-        return socket.socket(family, socket.SOCK_RAW, protocol)
+        return socket.socket(family, kind, protocol)
     except PermissionError as error:
         raise KernelError("the container lacks the NET_RAW capability") from error
     except OSError as error:

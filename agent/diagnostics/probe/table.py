@@ -93,6 +93,15 @@ def trace_script(
     return "\n".join(lines) + "\n"
 
 
+def challenge_script(family: Family, seconds: int, ip: str, sequence: int) -> str:
+    """Return an nft script that drops a pod's answers to a challenge from the cluster IP ``ip``.
+
+    They belong to no connection, so they would be counted as invalid packets, or leave the node.
+    """
+    element = f"{ip} . {sequence} timeout {seconds}s"
+    return f"add element {family.nft_name} {TRACE_TABLE} forged {{ {element} }}\n"
+
+
 def aim_script(family: Family, seconds: int, aims: Iterable[Aim], masquerade_bit: int) -> str:
     """Return an nft script that aims probes for ``seconds``. It must follow ``trace_script``.
 
@@ -168,12 +177,15 @@ def _chains(family: Family) -> dict[str, tuple[str, list[str]]]:
     """Map each chain's name to its hook declaration, if it is a base chain, and its rules."""
     is_traced = f"& {RUN_MASK:#x} @runs goto traced"
     tunnel_ports = ", ".join(map(str, VXLAN_PORTS))
+    ip, icmp = family.nft_name, "icmp" if family is Family.V4 else "icmpv6"
     select = [
         "tcp flags & (syn | rst) != 0 goto handshake",
+        f"{icmp} type echo-reply {ip} daddr . @th,32,32 @forged drop",
         f"{_IS_UDP_PROBE} {_UDP_PAYLOAD} {is_traced}",
         f"udp length <= {_MAX_TUNNEL_LENGTH} udp dport {{ {tunnel_ports} }} goto tunnel",
     ]
     handshake = [
+        f"tcp flags & (rst | ack) == rst {ip} daddr . tcp sequence @forged drop",
         f"tcp flags & (syn | ack) == syn tcp sequence {is_traced}",
         f"tcp flags & ack == ack tcp ackseq {is_traced}",
         f"tcp flags & (rst | ack) == rst tcp sequence {is_traced}",

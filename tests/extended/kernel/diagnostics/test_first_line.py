@@ -137,6 +137,71 @@ def test_a_pod_without_a_route_to_the_cluster_ips_does_not_pass(
     assert status == 2
 
 
+@pytest.mark.parametrize("has_tcp_port", [False, True])
+def test_datagrams_from_a_pod_without_a_route_to_the_cluster_ips_do_not_pass(
+    cluster: OverlayCluster, scene: Scene, *, has_tcp_port: bool
+) -> None:
+    use_udp(scene)
+    if has_tcp_port:
+        ports = scene.service["spec"]["ports"]
+        ports.append(ports[0] | {"name": "stream", "protocol": "TCP"})
+        scene.change_pods(listens=[(ANY, 8080, "udp"), (ANY, 8080, "tcp")])
+    in_client(cluster, scene, "route add unreachable 10.96.0.0/12", "route del 10.96.0.0/12")
+
+    with cluster.running(scene):
+        line, status = explain(cluster, FROM_POD)
+
+    assert line.startswith(f"pod client could not be tested: {NO_ROUTE_IN_POD}")
+    assert status == 2
+
+
+@pytest.mark.parametrize(
+    ("scene", "family"), [("iptables", "IPv4"), ("nftables", "IPv6")], indirect=["scene"]
+)
+@pytest.mark.parametrize(
+    "rule", ["ct state invalid", "icmp type echo-request drop; icmpv6 type echo-request"]
+)
+def test_datagrams_pass_from_a_pod_that_ignores_either_stray_segments_or_pings(
+    cluster: OverlayCluster, scene: Scene, family: str, rule: str
+) -> None:
+    use_udp(scene)
+    if family == "IPv6":
+        cases.set_service_spec(
+            scene, clusterIP=WEB_IPV6, clusterIPs=[WEB_IPV6], ipFamilies=[family]
+        )
+        scene.change_pods(listens=[("::", 8080, "udp")])
+    nft = f"ip netns exec {cluster.pod(scene.pods['client']).name} nft"
+    table = f"table inet own {{ chain in {{ type filter hook input priority 0; {rule} drop; }}; }}"
+    scene.commands.append((1, f"{nft} '{table}'", f"{nft} delete table inet own"))
+
+    with cluster.running(scene):
+        assert explain(cluster, FROM_POD) == ("datagrams arrive on n1", 0)
+
+
+def test_datagrams_pass_if_the_node_lets_the_pod_use_only_udp(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    use_udp(scene)
+    rule = "meta l4proto != udp ip saddr 10.244.1.11 drop; meta l4proto != udp oifname cni0 drop"
+    cases.firewall(scene, 1, "postrouting priority 0", rule)
+
+    with cluster.running(scene):
+        assert explain(cluster, FROM_POD) == ("datagrams arrive on n1", 0)
+
+
+def test_testing_the_routes_of_a_udp_client_causes_no_invalid_packets(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    use_udp(scene)
+    cases.firewall(scene, 1, "prerouting priority 0", "ct state invalid counter")
+
+    with cluster.running(scene):
+        _, status = explain(cluster, FROM_POD)
+        listing = cluster.host(1).run(["nft", "list", "table", "ip", "host"]).stdout
+
+    assert (status, "counter packets 0 " in listing) == (0, True), listing
+
+
 def test_a_working_pod_with_a_stateful_firewall_is_untested_only_if_it_is_named(
     cluster: OverlayCluster, scene: Scene
 ) -> None:
