@@ -3,6 +3,7 @@
 That package's docstring says which probes are sent, and what their results mean.
 """
 
+import datetime as dt
 import functools
 import ipaddress
 from typing import TYPE_CHECKING, NamedTuple
@@ -17,7 +18,7 @@ from kubectl_onenth.objects.network_policies import policy_list
 from kubectl_onenth.objects.readiness import why_not_ready
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from agent.diagnostics.probe.model import Path, ProbeResult
     from agent.diagnostics.target import Destination
@@ -31,6 +32,8 @@ MAX_SAMPLE_NODES = 5
 _MAX_DNS_ENDPOINTS = 3
 #: Maximum number of pods per node to match against NetworkPolicies.
 _MAX_CANDIDATE_PODS = 20
+#: How long a pod may outlast its grace period in a rollout. This also allows for a wrong clock.
+_STUCK_AFTER = dt.timedelta(minutes=5)
 
 
 class Matrix(NamedTuple):
@@ -171,6 +174,7 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
         pod = facts.pods.of_endpoint(endpoint)
         if not (pod and pod.metadata.deletion_timestamp):
             leaving.discard(target.endpoint)
+    leaving.difference_update(_stuck_endpoints(facts))
     for ip, sampled in facts.evidence.sample_pods.items():
         pod = facts.pods.with_ip(sampled.name, ip)
         if pod is None or why_not_ready(pod):
@@ -183,6 +187,22 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
         ejected={(node, endpoint.target.endpoint) for node, endpoint in ejections(facts)},
         hidden_cause=functools.partial(_hidden_cause, facts),
     )
+
+
+def _stuck_endpoints(facts: Facts) -> Iterator[str]:
+    """Yield the endpoints of pods that are long overdue for deletion, but are still published."""
+    for port in facts.all_ports:
+        for endpoint in port.endpoints if port.service.publishes_unready_pods else ():
+            pod = facts.pods.of_endpoint(endpoint)
+            if pod and _is_overdue(pod.metadata.deletion_timestamp or ""):
+                yield endpoint.target.endpoint
+
+
+def _is_overdue(timestamp: str) -> bool:
+    try:
+        return dt.datetime.now(dt.UTC) - dt.datetime.fromisoformat(timestamp) > _STUCK_AFTER
+    except ValueError, TypeError:  # there is none, or it has no time zone
+        return False
 
 
 def _hidden_cause(facts: Facts, result: ProbeResult) -> str:

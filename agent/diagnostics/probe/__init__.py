@@ -63,7 +63,8 @@ passed because it got another endpoint. So is a repeated failure that proves not
 - A policy or a server outside the cluster may have denied a client that the user didn't name, or a
   sample pod was calling itself.
 - The endpoint is ejected, or it or the sample pod is being removed, and some other path to that
-  port passes. New connections go elsewhere, so the first line doesn't count such a cell.
+  port passes. New connections go elsewhere, so the first line doesn't count such a cell. A pod
+  that ``publishNotReadyAddresses`` still lists five minutes after its grace period does count.
 - Only the full-size probe was lost. A trace doesn't show whether a connection's MSS is clamped.
 - An aimed probe wasn't masqueraded, but the Service's rules were seen to masquerade a pod.
 - No rule stopped the probe, and it was for a health check port or a server on the internet, or

@@ -4,6 +4,7 @@ The scene is that of ``test_probe_matrix.py``: the pod ``client`` is on n1, and 
 has the endpoints web-a on n2 and web-b on n3.
 """
 
+import datetime as dt
 import json
 from typing import TYPE_CHECKING
 
@@ -92,6 +93,22 @@ def test_a_rollout_is_named_and_the_remaining_pods_pass(
 
     rollout = "a rollout or scale-down is in progress, and removes pod web-b"
     assert (line, status) == (f"{rollout}; otherwise connections pass", 0)
+
+
+@pytest.mark.parametrize(("minutes_overdue", "expected"), [(0, 0), (60, 1)])
+def test_a_deleted_pod_that_stays_published_is_a_failure_only_once_it_is_stuck(
+    cluster: OverlayCluster, scene: Scene, minutes_overdue: int, expected: int
+) -> None:
+    use_udp(scene)
+    cases.set_service_spec(scene, publishNotReadyAddresses=True)
+    due = dt.datetime.now(dt.UTC) - dt.timedelta(minutes=minutes_overdue)
+    metadata = {"deletionTimestamp": f"{due:%Y-%m-%dT%H:%M:%SZ}"}
+    scene.change_pods("web-b", listens=[], is_ready=False, metadata=metadata)
+
+    with cluster.running(scene):
+        line, status = explain(cluster, FROM_POD)
+
+    assert ("web-b" in line, status) == (True, expected), line
 
 
 @both_modes
