@@ -27,7 +27,7 @@ class RuleWriter:
         kernel: TableKernel,
         level: FailoverLevel,
         *,
-        mode: str,
+        lets_node_out: bool,
         masquerade_bit: int,
         has_raw_sockets: bool,
     ) -> None:
@@ -38,7 +38,7 @@ class RuleWriter:
         self.base_chains: list[str] = []
         self._kernel = kernel
         self._level = level
-        self._mode = mode
+        self._lets_node_out = lets_node_out
         self._masquerade_bit = masquerade_bit
 
     @property
@@ -71,7 +71,7 @@ class RuleWriter:
             self._level,
             self.timeouts,
             self._masquerade_bit,
-            mode=self._mode,
+            lets_node_out=self._lets_node_out,
             missing=self.missing,
         )
         self.comments = rules.rule_comments(commands)

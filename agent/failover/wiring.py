@@ -87,7 +87,7 @@ class FailoverComponents:
             table.family: TableSyncer(
                 table,
                 level,
-                mode=config.mode,
+                lets_node_out=config.lets_node_out,
                 masquerade_bit=node_settings(config).masquerade_bit,
                 report=report,
                 clock=time.monotonic,

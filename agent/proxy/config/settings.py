@@ -402,6 +402,14 @@ class Config:
         """The ``failover`` setting as an ordered enum, so that levels can be compared."""
         return FAILOVER_LEVELS[self.failover]
 
+    @property
+    def lets_node_out(self) -> bool:
+        """Whether the node's own packets can leave for an external address without endpoints.
+
+        As with kube-proxy, iptables mode only rejects those that arrive or are forwarded.
+        """
+        return self.mode == "iptables"
+
     def with_mode(self, name: Any) -> Config:
         """Return a copy with the proxy mode set to ``iptables`` or ``nftables``."""
         return dataclasses.replace(self, mode=name)

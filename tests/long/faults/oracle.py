@@ -173,7 +173,7 @@ class Oracle:
                 settings.failover,
                 timeouts,
                 node.masquerade_bit,
-                mode=settings.config().mode,
+                lets_node_out=settings.config().lets_node_out,
             )
             self._restore(NFTABLES, family, table + elements.add_commands(family, expected))
             by_family[family] = failover_table(self._scratch, family)

@@ -148,7 +148,7 @@ class Harness(IndexedStore):
         self.syncer = TableSyncer(
             self.table,
             level,
-            mode="iptables",
+            lets_node_out=True,
             masquerade_bit=14,
             report=self.events.append,
             clock=self.clock,
