@@ -99,7 +99,7 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
     Third, a set has a size limit if packets can add elements to it. The ``STATIC_SETS`` have none,
     because only the agent writes to them.
     """
-    text = rules.replace_table(TEMPLATE, family, level, {})
+    text = rules.replace_table(TEMPLATE, family, level, {}, lets_node_out=True)
     declared = declarations(text)
     assert set(re.findall(r"@(?!th,)([\w-]+)", text)) == declared.keys() - {sets.EJECTED}
     for name, declaration in declared.items():
