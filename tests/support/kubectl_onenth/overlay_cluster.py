@@ -46,6 +46,8 @@ _SLOTS = (11, 12, 13, 53)
 #: How many TCP connections a client opens at once, so that it reaches every endpoint. With two
 #: endpoints, the chance that all go to the same one is 1 in 2**29.
 _CONNECTIONS = 30
+#: Nothing accepts, and tests may keep connecting. ``socket.SOMAXCONN`` can be as low as 128.
+_BACKLOG = 4096
 #: Seconds after which a client that expects a timeout gives up.
 _SHORT_TIMEOUT_SECONDS = 0.25
 _POD_CIDRS = ("10.244.0.0/16", "fd00:244::/32")
@@ -180,7 +182,7 @@ class OverlayCluster(contextlib.ExitStack):
             server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             server.bind((address, port))
             if protocol == "tcp":
-                server.listen(socket.SOMAXCONN)  # nothing accepts, and tests may keep connecting
+                server.listen(_BACKLOG)
             elif protocol == "udp":
                 self._receivers.append(server)
             else:

@@ -12,11 +12,12 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.top.failover import ejected_endpoints
+from agent.report.status_client import decode, fetch_status
 from tests.support.kubectl_onenth import cases
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import ANY, WEB_IP, WEB_IPV6, Scene, node_ip
 from tests.support.netns.forked import run_onenth
-from tests.support.wait import until
+from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
@@ -67,13 +68,18 @@ def test_a_dead_node_that_is_ejected_is_named_and_is_no_failure(
 ) -> None:
     """The node also has one of the two DNS pods."""
     scene.proxy = "onenth"
-    scene.commands.append((0, "ip link set n3 nomaster", "ip link set n3 master br0"))
+    scene.commands.append((0, ":", "ip link set n3 master br0"))
+
+    def answering_nodes() -> int:
+        return decode(*cluster.host(1).call(fetch_status, "", DEADLINE)).other_nodes.answering
 
     def is_ejected() -> bool:
         cluster.outcomes(scene, "client", WEB, is_patient=False)
         return bool(cluster.host(1).call(ejected_endpoints, Family.V4))
 
     with cluster.running(scene):
+        until(lambda: answering_nodes() == 2)  # a node that has never replied can't be ejected
+        cluster.host(0).ip("link set n3 nomaster")
         until(is_ejected)
         line, status = explain(cluster, FROM_POD)
         gets = cluster.outcomes(scene, "client", WEB, is_patient=True)
