@@ -1,3 +1,3 @@
 """onenth: a node agent that programs Kubernetes Services as netfilter rules."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -17,7 +17,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
   - apiGroups: [""]
     resources: [services, nodes]
@@ -41,7 +41,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -60,7 +60,7 @@ metadata:
     app.kubernetes.io/component: service-proxy
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     matchLabels:
@@ -118,7 +118,7 @@ spec:
         # unprivileged.
         - name: init
           args: [init]
-          image: "onenth:0.2.0"
+          image: "onenth:0.3.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: NODE_NAME
@@ -140,7 +140,7 @@ spec:
             readOnlyRootFilesystem: true
       containers:
         - name: onenth
-          image: "onenth:0.2.0"
+          image: "onenth:0.3.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: NODE_NAME
