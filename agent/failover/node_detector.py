@@ -522,6 +522,6 @@ class NodeDetector:
         now = self._clock()
         may_look_up = now >= node.next_lookup_at and node.lookups < _MAX_LOOKUPS
         if may_look_up and now - node.probed_at >= _OVERDUE_SECONDS:
-            self._peers.directory.look_up(node.name)
+            self._peers.directory.recheck(node.name)
             node.next_lookup_at = now + _LOOKUP_BACKOFF_SECONDS * 2**node.lookups
             node.lookups += 1

@@ -118,6 +118,9 @@ class FakeDirectory:
     def look_up(self, name: str) -> None:
         self.lookups.append(name)
 
+    def recheck(self, name: str) -> None:
+        self.look_up(name)
+
     def look_up_control_plane(self) -> None:
         self.lookups.append(CONTROL_PLANE)
 

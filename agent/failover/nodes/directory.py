@@ -8,6 +8,9 @@ full objects. In between, it looks up individual Nodes by name on request.
 Lookups are queued and run in batches, called *rounds*, with a growing delay between rounds. If a
 lookup has been queued for too many rounds, all Nodes are listed early to clear the backlog.
 
+Every agent sees the same node join or die at the same moment. So the larger the cluster, the longer
+each agent waits, at random, before it asks. The whole cluster's request rate then stays the same.
+
 Node names come from EndpointSlices, where a tenant could put any number of bogus ones. To protect
 the API server, each round allows only a few *wasted* lookups, which leave the cache unchanged.
 
@@ -50,17 +53,27 @@ _BACKOFF_RESET_SECONDS = 30.0
 #: Maximum number of lookups, and of wasted lookups, per round. Cached and uncached node names each
 #: get their own quota, so that a flood of bogus names can't delay the lookups of cached nodes.
 _MAX_LOOKUPS = 25
+_MAX_LOOKUPS_IN_LARGE_CLUSTER = 5
 _MAX_WASTED_LOOKUPS = 2
-#: List all Nodes once a lookup has waited this many rounds (two minutes at maximum backoff).
+#: List all Nodes once a lookup has waited this many rounds (two minutes in a small cluster).
 _MAX_WAIT_ROUNDS = 8
 #: Maximum number of queued lookups. Further lookups are dropped, which is safe because a backlog
 #: this large causes all Nodes to be listed anyway.
 _MAX_PENDING = 10_000
-#: All Nodes are relisted at a random interval in this range, to catch unnoticed IP changes.
+#: More unresponsive nodes than this suggest an outage. One list then replaces their lookups.
+_MAX_RECHECKS = 10
+#: All Nodes are relisted at this interval, to catch unnoticed IP changes.
 #: Normally, a node with a new IP stops replying to the agent's pings, which triggers a lookup. But
 #: if another machine has taken over the old IP, that machine replies, and no lookup happens.
-_RELIST_INTERVAL_SECONDS = (300.0, 600.0)
-#: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them.
+_RELIST_INTERVAL_SECONDS = 450.0
+#: Above this many Nodes, the relist interval grows in proportion, and rounds get smaller. The whole
+#: cluster then makes 13 periodic lists a minute, whatever its size.
+_LARGE_CLUSTER_NODES = 100
+#: How many agents per second start a round, and an early list, if all of them want to at once.
+_CLUSTER_ROUND_RATE = 50
+_CLUSTER_LIST_RATE = 2
+#: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them, and
+#: for all agents to ask at once.
 _SMALL_CLUSTER_NODES = 25
 #: Limits on what is cached per Node, since the API server doesn't validate a Node's addresses.
 _MAX_ADDRESSES = 256
@@ -105,10 +118,13 @@ class NodeDirectory:
         self._round = 0
         #: Maps each queued node name to its deadline: the round at which to list all Nodes instead.
         self._pending: dict[str, float] = {}
+        self._rechecks: set[str] = set()
         self._wants_control_plane = False
         self._woken = monotonic.Event()
         self._stopping = monotonic.Event()
         self._next_list_at = 0.0
+        #: This agent's place, from 0 to 1, in any period over which the agents spread their lists.
+        self._phase = random.SystemRandom().random()
 
     def start(self) -> None:
         """Start the thread. It waits until a lookup is requested, then begins by listing Nodes."""
@@ -133,6 +149,12 @@ class NodeDirectory:
                 self._pending[name] = min(deadline, self._pending.get(name, math.inf))
         self._woken.set()
 
+    def recheck(self, name: str) -> None:
+        """Queue a refresh of an unresponsive node's IPs. A list of all Nodes may replace it."""
+        with self._lock:
+            self._rechecks.add(name)
+        self._woken.set()
+
     def look_up_control_plane(self) -> None:
         """Queue a refresh of the IPs of all Nodes that have the control-plane role label."""
         self._wants_control_plane = True
@@ -147,33 +169,50 @@ class NodeDirectory:
             delay = backoff_delay(
                 rounds, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
             )
-            if self._stopping.wait(delay):
+            spread = self._spread_seconds(_CLUSTER_ROUND_RATE)
+            if self._stopping.wait(max(delay, spread)):
                 return
 
             # If there is nothing to do, sleep until the next lookup or periodic list.
             idle_since = time.monotonic()
-            if not (self._pending or self.is_failing):
+            if not (self._pending or self._rechecks or self.is_failing):
                 self._woken.wait(self._next_list_at - idle_since)
             rounds = 0 if time.monotonic() - idle_since > _BACKOFF_RESET_SECONDS else rounds + 1
+            if spread:
+                self._stopping.wait(random.SystemRandom().uniform(0, spread))
+
+    def _spread_seconds(self, rate: float) -> float:
+        """Return how long it takes all agents to make one request each, at ``rate`` per second."""
+        return max(0, len(self.addresses) - _SMALL_CLUSTER_NODES) / rate
+
+    def _list_early(self) -> None:
+        delay = self._phase * self._spread_seconds(_CLUSTER_LIST_RATE)
+        self._next_list_at = min(self._next_list_at, time.monotonic() + delay)
 
     def _run_round(self, client: Client) -> None:
         with self._lock:
             names = sorted(self._pending, key=self._pending.__getitem__)
-            is_overdue = bool(names) and self._pending[names[0]] <= self._round
+            if names and self._pending[names[0]] <= self._round:
+                self._list_early()
+            rechecks = list(self._rechecks.difference(names))
         wants_control_plane, self._wants_control_plane = self._wants_control_plane, False
         known = [name for name in names if name in self.addresses]
         unknown = [name for name in names if name not in self.addresses]
 
         try:
-            if is_overdue or time.monotonic() >= self._next_list_at:
-                self._read_all(client, names)
+            if time.monotonic() >= self._next_list_at:
+                self._read_all(client, names, wants_control_plane=wants_control_plane)
             else:
-                self._read_by_name(client, known)
+                self._read_by_name(client, known + rechecks)
                 self._read_by_name(client, unknown)
                 if wants_control_plane:
                     self._publish(
                         self.addresses | _list_full_nodes(client, label_selector=_CONTROL_PLANE)
                     )
+            with self._lock:
+                if len(self._rechecks) > _MAX_RECHECKS:
+                    self._rechecks.clear()
+                    self._list_early()
         except ApiError as error:
             if wants_control_plane:
                 self.look_up_control_plane()
@@ -193,29 +232,39 @@ class NodeDirectory:
     def _read_by_name(self, client: Client, names: list[str]) -> None:
         """Read as many of these Nodes as one round allows. The rest stay pending."""
         wasted = 0
-        for name in names[:_MAX_LOOKUPS]:
+        is_large = len(self.addresses) > _LARGE_CLUSTER_NODES
+        for name in names[: _MAX_LOOKUPS_IN_LARGE_CLUSTER if is_large else _MAX_LOOKUPS]:
             if wasted == _MAX_WASTED_LOOKUPS or self._stopping.is_set():
                 return
             found = _list_full_nodes(client, field_selector=f"metadata.name={name}")
             with self._lock:
-                del self._pending[name]
+                self._pending.pop(name, None)
+                self._rechecks.discard(name)
             others = {other: ips for other, ips in self.addresses.items() if other != name}
             if not self._publish(others | found):
                 wasted += 1
 
-    def _read_all(self, client: Client, requested: list[str]) -> None:
+    def _read_all(self, client: Client, requested: list[str], *, wants_control_plane: bool) -> None:
         """List all Nodes, and dequeue the pending lookups that the list has made unnecessary."""
-        partial, complete = _list_all(client)
-        self._next_list_at = time.monotonic() + random.SystemRandom().uniform(
-            *_RELIST_INTERVAL_SECONDS
-        )
         previous = self.addresses
-        listed = {name: _merge_row(row, previous.get(name, ())) for name, row in partial.items()}
+        rows, complete = _list_all(client)
+        listed = {name: _merge_row(row, previous.get(name, ())) for name, row in rows.items()}
+
+        # The endpoints of the ``kubernetes`` Service have no ``nodeName``, so the agent finds their
+        # Nodes by IP. On a dual-stack Node, that IP may be missing from the Table.
+        if rows and (wants_control_plane or listed != previous):
+            complete = _list_full_nodes(client, label_selector=_CONTROL_PLANE)
         listed |= complete
+
+        # The first interval varies, to separate agents that started together.
+        interval = _RELIST_INTERVAL_SECONDS * max(1, len(listed) / _LARGE_CLUSTER_NODES)
+        if not previous:
+            interval *= (2 + 2 * self._phase) / 3
+        self._next_list_at = time.monotonic() + interval
 
         with self._lock:
             for name in {*requested, *listed} & self._pending.keys():
-                if name in previous and name in partial:
+                if name in previous and name in rows and name not in complete:
                     # A Table row shows only the first IP of each type, so the node's other cached
                     # IPs may still be stale. Keep the lookup queued, but remove its deadline, since
                     # listing all Nodes again wouldn't help.
@@ -243,10 +292,10 @@ def _merge_row(row: tuple[str, ...], previous: tuple[str, ...]) -> tuple[str, ..
 
 
 def _list_all(client: Client) -> tuple[NodeAddresses, NodeAddresses]:
-    """List all Nodes, and return their IPs as two maps: ``(partial, complete)``.
+    """List all Nodes, and return their IPs as ``(rows, complete)``, one of which is empty.
 
-    ``partial`` comes from Table rows, which show only the first InternalIP and ExternalIP.
-    ``complete`` has the Nodes that were fetched as full objects. No Node is in both.
+    ``rows`` comes from a Table, which shows only the first InternalIP and ExternalIP. ``complete``
+    comes from full objects.
     """
     # resourceVersion=0 lets the API server respond from its watch cache.
     with client.list_table(Kind.NODE, _TIMEOUTS, resource_version="0") as response:
@@ -257,14 +306,8 @@ def _list_all(client: Client) -> tuple[NodeAddresses, NodeAddresses]:
         raise MalformedResponseError(f"invalid Table response for Nodes: {error}") from error
     if table.kind != "Table":
         return {}, _addresses_from_nodes(read_list(Kind.NODE, [body]).objects)
-
-    addresses = _addresses_from_table(table)
-    # Fetch full objects for the control plane Nodes, or for all Nodes in a small cluster. The
-    # endpoints of the ``kubernetes`` Service have no ``nodeName``, so the agent finds their Nodes
-    # by IP. On a dual-stack Node, the endpoint's IP may be missing from the Table.
-    selector = _CONTROL_PLANE if len(addresses) > _SMALL_CLUSTER_NODES else ""
-    complete = _list_full_nodes(client, label_selector=selector)
-    return {name: ips for name, ips in addresses.items() if name not in complete}, complete
+    rows = _addresses_from_table(table)
+    return (rows, {}) if len(rows) > _SMALL_CLUSTER_NODES else ({}, _list_full_nodes(client))
 
 
 def _list_full_nodes(client: Client, **selector: str) -> NodeAddresses:

@@ -35,6 +35,9 @@ class Directory(Protocol):
     def look_up(self, name: str) -> None:
         """Schedule a read of all addresses of one Node."""
 
+    def recheck(self, name: str) -> None:
+        """Schedule a check of whether an unresponsive node has changed its address."""
+
     def look_up_control_plane(self) -> None:
         """Schedule a read of the control plane Nodes."""
 

@@ -7,7 +7,9 @@ EndpointSlices, so the number of requests must stay bounded.
 ``test_both_servers.py`` covers the Table response of a real API server.
 """
 
+import itertools
 import json
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -19,7 +21,7 @@ from tests.support.objects import named_node, node
 from tests.support.wait import stays, until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from tests.support.fakes.handler import Request
@@ -209,3 +211,105 @@ def test_relist_keeps_additional_ips_unless_the_first_ip_changed(
 
     assert directory.addresses["n1"] == ("192.0.2.1", "192.0.2.101")
     assert directory.addresses["n2"] == ("192.0.2.2",)
+
+
+class Simulation:
+    """Runs a directory in the test's thread, on a clock that jumps ahead whenever it waits.
+
+    Attributes:
+        requests: The time of each request, and whether it listed all Nodes.
+    """
+
+    def __init__(
+        self, server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        self.requests: list[tuple[float, bool]] = []
+        self._server = server
+        self._client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server)))
+        self._monkeypatch = monkeypatch
+
+    def grow_to(self, size: int) -> None:
+        """Create ``size`` Nodes. If the agent would use a Table of them, serve one."""
+        rows = [
+            [f"n{number}", f"10.0.{number // 250}.{number % 250 + 1}"] for number in range(size)
+        ]
+        self._server.put(*(named_node(name, ip) for name, ip in rows))
+        table = {
+            "kind": "Table",
+            "columnDefinitions": [{"name": "Name"}, {"name": "Internal-IP"}],
+            "rows": [{"cells": cells} for cells in rows],
+        }
+        if size > 25:
+            self._server.fail(Fault(body=json.dumps(table).encode()), when=is_full_list, times=None)
+
+    def run(self, seconds: float, event: Callable[[NodeDirectory], None] | None = None) -> None:
+        """Start a new agent 100 s before time 0, when ``event`` happens and recording begins."""
+        directory = NodeDirectory(self._client)
+        now = -100.0
+        seen = len(self._server.seen("list", "nodes"))
+        self.requests = []
+
+        def wait(timeout: float = 0, *, is_idle: bool = False) -> bool:
+            nonlocal now, seen, event
+            requests = self._server.seen("list", "nodes")
+            if now >= 0:
+                self.requests += [(now, is_full_list(request)) for request in requests[seen:]]
+            seen = len(requests)
+            now += max(0, timeout)
+            if event and is_idle and now >= 0:
+                event(directory)
+                now, event = 0.0, None
+            if now > seconds:
+                directory.stop()
+            return now > seconds
+
+        clock = SimpleNamespace(monotonic=lambda: now + 100)
+        self._monkeypatch.setattr("agent.failover.nodes.directory.time", clock)
+        self._monkeypatch.setattr(directory._stopping, "wait", wait)
+        self._monkeypatch.setattr(directory._woken, "wait", lambda t=0: wait(t, is_idle=True))
+        directory._run(self._client)
+
+
+@pytest.fixture(name="simulation")
+def _simulation(
+    server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Simulation:
+    return Simulation(server, tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("size", [100, 1000])
+def test_idle_agent_lists_800_rows_an_hour_and_nothing_else(
+    simulation: Simulation, size: int
+) -> None:
+    simulation.grow_to(size)
+    simulation.run(size * 30)
+
+    times = [at for at, is_list in simulation.requests if is_list]
+    assert len(times) == len(simulation.requests) > 3
+    for earlier, later in itertools.pairwise(times):
+        assert size * 3600 / (later - earlier) == pytest.approx(800, rel=0.02)
+
+
+@pytest.mark.parametrize(("size", "window"), [(20, 0), (1000, 19.5)])
+def test_agents_spread_their_lookups_of_a_new_node_by_cluster_size(
+    simulation: Simulation, size: int, window: float
+) -> None:
+    simulation.grow_to(size)
+    times = []
+    for _agent in range(20):
+        simulation.run(60, lambda directory: directory.look_up("new"))
+        times += [at for at, _ in simulation.requests]
+
+    assert len(times) == 20
+    assert window / 3 <= max(times) - min(times) <= max(times) <= window
+
+
+def test_zone_outage_costs_one_list_instead_of_a_lookup_per_node(simulation: Simulation) -> None:
+    def fail_zone(directory: NodeDirectory) -> None:
+        for number in range(333):
+            directory.recheck(f"n{number}")
+
+    simulation.grow_to(1000)
+    simulation.run(3600, fail_zone)
+
+    assert [is_list for _, is_list in simulation.requests] == [False, False, True]
