@@ -92,9 +92,7 @@ class FailureReporter:
             " looks for the cause"
         )
         problem = f"{outage.port} {outage.reason}"
-        self._out.service_events.failed_on_node(
-            failure.service, "ConnectionsFailing", note, problem
-        )
+        self._out.service_events.outage(failure.service, note, problem, outage.since)
 
     def _describe(self, failure: Failure, series: Series) -> FailingService:
         now = self._health.monotonic()

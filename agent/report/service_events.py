@@ -4,6 +4,7 @@ Whoever can read a Service's namespace can read these Events, so they must not m
 namespaces. That rules out errors from iptables-restore and nft, which can quote any rule.
 """
 
+import datetime as dt
 import itertools
 import re
 from typing import TYPE_CHECKING
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 _TOO_LARGE = "ServiceTooLarge"
 _SYNC = "Sync"
+#: Nodes can't compare notes, so outages that start in the same period of this length share an
+#: Event. One node's outages start further apart, since each lasts 30 s and ends in a quiet minute.
+_OUTAGE_PERIOD_SECONDS = 90
 _IP = re.compile(r"[0-9]+(\.[0-9]+){3}|[0-9a-f]*(:[0-9a-f]*){2,7}")
 
 
@@ -68,14 +72,24 @@ class ServiceEvents:
                 self._oversized[key] = msgspec.structs.replace(event, uid=uid)
                 self._create_event(self._oversized[key])
 
-    def failed_on_node(self, key: Key, reason: str, note: str, problem: str = "") -> None:
+    def failed_on_node(self, key: Key, reason: str, note: str) -> None:
         """Post an Event about a failure that can occur on any number of nodes.
 
-        Each node has its own ``note``, so the failure only counts as new if ``problem`` changes
-        or, without one, the ports.
+        Each node has its own ``note``, so the failure only counts as new if the ports change.
         """
         record = self._record(key)
-        self._create_event(_event(record, reason, _SYNC, note, problem=problem or _ports(record)))
+        self._create_event(_event(record, reason, _SYNC, note, problem=_ports(record)))
+
+    def outage(self, key: Key, note: str, problem: str, since: str) -> None:
+        """Post an Event about connections that have been failing ``since`` an RFC 3339 time.
+
+        ``problem`` says what fails and why, and must be the same on every node.
+        """
+        period = dt.datetime.fromisoformat(since).timestamp() // _OUTAGE_PERIOD_SECONDS
+        problem = f"{problem} {period}"
+        self._create_event(
+            _event(self._record(key), "ConnectionsFailing", _SYNC, note, problem=problem)
+        )
 
     def is_current(self, event: NodeEvent) -> bool:
         """Return whether an Event that was posted earlier is still worth delivering."""

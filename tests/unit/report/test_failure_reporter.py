@@ -137,10 +137,20 @@ def test_all_nodes_give_the_event_the_same_name() -> None:
     identities = set()
     for number in range(2):
         harness = Harness(node=f"node-{number}")
-        harness.now += 100 * number
+        harness.now += 5 * number
         harness.fail(failure(), seconds=30)
         identities.add(harness.notices[0].identity)
     assert len(identities) == 1
+
+
+@pytest.mark.parametrize("start", range(0, 90, 10))
+def test_second_outage_gets_an_event_of_its_own(harness: Harness, start: int) -> None:
+    harness.now += start
+    for _ in range(2):
+        harness.fail(failure(), seconds=30)
+        harness.now += 61
+
+    assert len({notice.identity for notice in harness.notices}) == 2
 
 
 def test_failing_service_does_not_change_the_health(harness: Harness) -> None:
