@@ -1,4 +1,4 @@
-"""Test how failover activity is reported in the status, metrics, logs and Kubernetes Events.
+"""Test how failover activity is reported in the status, metrics and logs.
 
 The agent probes other nodes and *ejects* unreachable ones, treating their endpoints as not ready.
 """
@@ -53,7 +53,7 @@ class Harness:
         return [line["event"] for line in self.lines]
 
 
-def test_dead_node_causes_one_log_line_and_one_event() -> None:
+def test_dead_node_causes_one_log_line_and_no_event() -> None:
     """A node that stays dead is reported only the first time that it is ejected.
 
     The node goes through these steps: it is ejected, gets traffic again in case the ejection was
@@ -63,7 +63,7 @@ def test_dead_node_causes_one_log_line_and_one_event() -> None:
     for state in (NodeState.ANSWERING, NodeState.EJECTED, NodeState.ON_TRIAL, NodeState.EJECTED):
         harness.probed(worker=state)
     assert harness.lines == [{"event": "node ejected", "node": "worker"}]
-    assert [event.reason for event in harness.events] == ["NodeEjected"]
+    assert harness.events == []
 
 
 def test_an_ejection_that_ends_with_the_last_endpoint_is_logged() -> None:
@@ -88,12 +88,6 @@ def test_ejected_node_that_loses_its_address_is_logged_once() -> None:
     harness.reporter.nodes_probed(event)
     harness.reporter.nodes_probed(event)
     assert harness.logged() == ["node ejected", "node no longer ejected"]
-
-
-def test_zone_outage_is_limited_to_a_burst_of_five_events() -> None:
-    harness = Harness()
-    harness.probed(**{f"worker{number}": NodeState.EJECTED for number in range(300)})
-    assert len(harness.events) == 5
 
 
 def test_status_and_metric_count_the_nodes_in_each_state() -> None:
