@@ -43,6 +43,8 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
         yield from wrap_paragraph(f"last heard from the API server: {ages}", 0, 2)
     if report.probed:
         yield from wrap_paragraph(f"probed: {', '.join(report.probed)}", 0, 2)
+    for part in report.unserved:
+        yield from wrap_paragraph(f"not served: {part}", 0, 2)
     for text in report.not_checked:
         yield from wrap_paragraph(f"not checked: {text}", 0, 2)
     for text in report.inconclusive:
@@ -54,12 +56,17 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
         yield ""
         yield f"... and {len(report.findings) - len(shown):,} more (--limit 0 shows all)"
     yield ""
+    yield _conclusion(report)
+
+
+def _conclusion(report: Verification) -> str:
     if report.findings:
-        yield pluralize(len(report.findings), "finding")
-    elif report.inconclusive:
-        yield "no findings, but some probes failed (see 'kubectl onenth explain --connect')"
-    else:
-        yield "no problems found in what was checked" if report.not_checked else "no problems found"
+        return pluralize(len(report.findings), "finding")
+    if report.inconclusive:
+        return "no findings, but some probes failed (see 'kubectl onenth explain --connect')"
+    if report.unserved:
+        return "no findings, but some addresses or ports are not served"
+    return "no problems found in what was checked" if report.not_checked else "no problems found"
 
 
 def _family_lines(family: FamilySummary, where: str) -> Iterator[str]:
@@ -126,6 +133,7 @@ def verify(
         with exit_on_read_error():
             add_probes(report, loaded.config, SubprocessRunner())
     report.findings = [item for item in report.findings if in_namespace(item.service, namespace)]
+    report.unserved = [part for part in report.unserved if in_namespace(part.object, namespace)]
 
     print_notes(*(f"warning: {text}" for text in report.warnings))
     result = {"ok": not report.findings, **msgspec.to_builtins(report)}

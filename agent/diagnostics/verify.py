@@ -17,6 +17,7 @@ from agent.migration.leftovers import list_leftovers
 from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.report.agent_socket import ask_agent
+from agent.report.agent_status import UnservedPart
 from agent.report.audit_report import AgentReport
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition
@@ -72,6 +73,7 @@ class Verification(msgspec.Struct, kw_only=True):
             server. Empty if the agent reads manifests.
         probed: With ``--connect``, the destinations that probes were sent to.
         inconclusive: The probes that failed without proving that this node is to blame.
+        unserved: The addresses and ports that the node refuses to serve. They aren't findings.
         warnings: Possible problems that don't fail the check.
         not_checked: Descriptions of what the check couldn't cover.
     """
@@ -84,6 +86,7 @@ class Verification(msgspec.Struct, kw_only=True):
     probed: list[str] = []
     findings: list[Finding] = []
     inconclusive: list[str] = []
+    unserved: list[UnservedPart] = []
     warnings: list[str] = []
     not_checked: list[str] = []
 
@@ -102,6 +105,7 @@ def verify_node(timeout: float) -> Verification:
         backend=report.backend,
         watches={kind: round(seconds) for kind, seconds in sorted(report.contacts.items())},
         findings=list(_agent_findings(report)),
+        unserved=list(status.unserved),
     )
 
     states = {state.family: state for state in status.families}

@@ -101,6 +101,17 @@ class InvalidObject(msgspec.Struct, frozen=True, rename="camel"):
         return subject == self.object or any(each.ip == subject for each in self.ignored_addresses)
 
 
+class UnservedPart(msgspec.Struct, frozen=True):
+    """An address or port that an object lists, but that the node refuses to serve."""
+
+    object: str  # ``namespace/name``
+    subject: str  # the address or port, in a few words
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.object}: {self.reason}"
+
+
 class FamilyStatus(msgspec.Struct, rename="camel"):
     """The state of the rules for IPv4 or IPv6.
 
@@ -262,6 +273,7 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     invalid_objects: tuple[InvalidObject, ...]
     events: tuple[LoggedEvent, ...]  # recent log entries, newest first
     event_counts: dict[str, int]  # how often each log message has been recorded since startup
+    unserved: tuple[UnservedPart, ...] = ()  # these don't affect ``state``
     other_nodes: OtherNodes = OtherNodes()
     conditions: tuple[ActiveCondition, ...] = ()  # most urgent first
     failing_services: tuple[FailingService, ...] = ()  # in the last minute; see ``worst_first``

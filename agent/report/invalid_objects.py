@@ -5,8 +5,8 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
-from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject
+from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress, Refusal
+from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject, UnservedPart
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -24,6 +24,7 @@ class InvalidObjects:
     def __init__(self, on_count_change: Callable[[Kind, int], None]) -> None:
         self._on_count_change = on_count_change
         self._objects: dict[tuple[Kind, Key | None], InvalidObject] = {}
+        self._unserved: dict[tuple[Kind, Key | None], list[UnservedPart]] = {}
         self._counts: Counter[Kind] = Counter()
         self._log = logs.get()
 
@@ -33,7 +34,7 @@ class InvalidObjects:
         key: Key | None,
         reasons: Sequence[str],
         event: str = "",
-        data: Sequence[object] = (),
+        refusals: Sequence[Refusal] = (),
     ) -> None:
         """Replace the recorded problems of one object, and log a warning for each new one.
 
@@ -42,9 +43,10 @@ class InvalidObjects:
             key: The object's namespace and name, or None if they are unknown.
             reasons: All of its current problems; empty if it is now valid or has been deleted.
             event: The log message for the warnings.
-            data: The ``Problem.data`` of each problem.
+            refusals: Those of its parts that clients can't use.
         """
         before = self._objects.pop((kind, key), None)
+        self._unserved.pop((kind, key), None)
         known = before.reasons if before else ()
         reasons = [reason[:MAX_ERROR_CHARS] for reason in reasons]
         new = [reason for reason in reasons if reason not in known]
@@ -53,9 +55,14 @@ class InvalidObjects:
                 kind.value,
                 _display_name(key),
                 tuple(reasons),
-                tuple(each for each in data if isinstance(each, IgnoredAddress)),
-                tuple(each for each in data if isinstance(each, ClosedFamily)),
+                tuple(each for each in refusals if isinstance(each, IgnoredAddress)),
+                tuple(each for each in refusals if isinstance(each, ClosedFamily)),
             )
+        if refusals:
+            self._unserved[kind, key] = [
+                UnservedPart(_display_name(key), each.subject, str(each)[:MAX_ERROR_CHARS])
+                for each in refusals
+            ]
 
         for reason in new:
             self._log.warning(event, kind=kind.value, object=_display_name(key), reason=reason)
@@ -84,6 +91,11 @@ class InvalidObjects:
         if about:
             objects = sorted(objects, key=lambda invalid: not invalid.is_about(about))
         return tuple(itertools.islice(objects, MAX_LISTED))
+
+    def unserved(self) -> tuple[UnservedPart, ...]:
+        """Return up to 100 parts that clients can't use, with the objects taking turns."""
+        turns = itertools.zip_longest(*self._unserved.values())
+        return tuple(itertools.islice(filter(None, itertools.chain(*turns)), MAX_LISTED))
 
 
 def _display_name(key: Key | None) -> str:

@@ -4,6 +4,8 @@ from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
+from agent.proxy.state.external_addresses import Unserved
+from agent.proxy.state.services import WHOLE_OBJECT
 from agent.proxy.sync import events
 from agent.report.conditions import ProxyCondition
 from agent.report.invalid_objects import InvalidObjects
@@ -27,12 +29,14 @@ class ObjectReporter:
         """Report an event, or ignore it if it isn't the result of a validation."""
         service_events = self._out.service_events
         match event:
-            case ObjectRejected():
-                self.invalid.update(event.kind, event.key, [event.reason], "invalid object ignored")
+            case ObjectRejected(kind=kind, key=key, reason=reason):
+                has_ports = kind in {Kind.SERVICE, Kind.SLICE}
+                whole = [Unserved(WHOLE_OBJECT, reason)] if has_ports else []
+                self.invalid.update(kind, key, [reason], "invalid object ignored", whole)
             case events.ObjectChecked(kind, key, problems):
                 texts = [problem.text for problem in problems]
-                data = [problem.data for problem in problems]
-                self.invalid.update(kind, key, texts, "invalid part of object ignored", data)
+                refusals = [problem.refusal for problem in problems if problem.refusal]
+                self.invalid.update(kind, key, texts, "invalid part of object ignored", refusals)
                 if kind is Kind.SERVICE:
                     service_events.set_problems(key, problems)
                     service_events.check_recreated([key])

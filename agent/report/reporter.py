@@ -180,6 +180,7 @@ class Reporter:
                 pending={kind.value: self._syncs.pending_count(kind) for kind in kinds},
                 families=tuple(families),
                 invalid_objects=self._objects.invalid.status(about),
+                unserved=self._objects.invalid.unserved(),
                 events=tuple(self._journal.events),
                 event_counts=dict(sorted(self._journal.counts.items())),
                 other_nodes=self._failover.other_nodes,

@@ -28,6 +28,7 @@ from kubectl_onenth.reports.failing_services import (
 )
 from kubectl_onenth.reports.lines import Line, format_age, format_node_count, table
 from kubectl_onenth.reports.responses import NoResponse, check_counts
+from kubectl_onenth.reports.unserved import merge_unserved
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -85,16 +86,18 @@ class StatusReport(ClusterReport, frozen=True):
     nodes: list[NodeRow]
     problems: list[NodeNote]
     notes: list[NodeNote]
+    unserved: list[NodeNote]
     failing_services: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
-        """Yield the nodes, the failing Services, and the Problems and Notes sections."""
+        """Yield the nodes, the failing Services, and the sections of problems and notes."""
         header = (*_COLUMNS, *_WIDE_COLUMNS) if wide else _COLUMNS
         rows = [(_cells(row)[: len(header)], _row_style(row)) for row in self.nodes]
         yield Line()
         yield from table(header, rows)
         yield from failing_lines(self.failing_services, wide=wide)
         yield from note_lines("Problems", self.problems, wide=wide)
+        yield from note_lines("Not served", self.unserved, wide=wide)
         yield from note_lines("Notes", self.notes, wide=wide)
 
 
@@ -116,7 +119,8 @@ def status_report(
 
     statuses = {name: status for name, status in by_name if isinstance(status, Status)}
     failing = merge_failing({name: status.failing_services for name, status in statuses.items()})
-    clauses = verdict, _ejection_verdict(statuses.values()), failing_verdict(failing)
+    refused, unserved = merge_unserved({name: each.unserved for name, each in statuses.items()})
+    clauses = verdict, _ejection_verdict(statuses.values()), refused, failing_verdict(failing)
     verdict = "; ".join(filter(None, clauses))
 
     return StatusReport(
@@ -124,6 +128,7 @@ def status_report(
         nodes=rows,
         problems=group_notes({row.node: row.problems for row in rows}),
         notes=group_notes({row.node: row.notes for row in rows}),
+        unserved=unserved,
         failing_services=failing,
     )
 
@@ -173,6 +178,10 @@ def _notes(status: Status) -> Iterator[str]:
     for condition in status.conditions:
         if not condition.degrades:
             yield from condition.brief_details
+    unserved = {(part.object, part.reason) for part in status.unserved}
+    for invalid in status.invalid_objects:
+        if reasons := [text for text in invalid.reasons if (invalid.object, text) not in unserved]:
+            yield f"{invalid.kind} {invalid.object}: {'; '.join(reasons)}"
     if names := status.other_nodes.unanswered_names:
         yield f"no reply to probes from {abbreviate_list(names)}: {UNANSWERED_ADVICE}"
     for group in status.other_nodes.unprotected:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.report.agent_status import UnservedPart
 from agent.report.checks.findings import Finding
 from agent.text import in_namespace, pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
@@ -27,6 +28,7 @@ from kubectl_onenth.reports.lines import (
     paragraph,
 )
 from kubectl_onenth.reports.responses import InvalidResponseError, decode_json, successful_responses
+from kubectl_onenth.reports.unserved import merge_unserved
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -39,6 +41,7 @@ class NodeVerification(msgspec.Struct, frozen=True):
 
     findings: tuple[Finding, ...]
     inconclusive: tuple[str, ...] = ()
+    unserved: tuple[UnservedPart, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
 
@@ -81,6 +84,7 @@ class VerifyReport(ClusterReport, frozen=True):
     findings: list[SharedFinding]
     other_namespaces: int
     inconclusive: list[NodeNote]
+    unserved: list[NodeNote]
     warnings: list[NodeNote]
     not_checked: list[NodeNote]
 
@@ -93,6 +97,7 @@ class VerifyReport(ClusterReport, frozen=True):
             yield Line()
             yield Line(f"{hidden} in other namespaces (-A shows all)", "yellow")
         yield from note_lines("Inconclusive", self.inconclusive, wide=wide)
+        yield from note_lines("Not served", self.unserved, wide=wide)
         yield from note_lines("Warnings", self.warnings, wide=wide)
         yield from note_lines("Checks that could not be run", self.not_checked, wide=wide)
 
@@ -118,6 +123,13 @@ def verify_report(
     if inconclusive and not findings:
         nodes = list({node for note in inconclusive for node in note.nodes})
         verdict = f"no findings, but probes failed on {format_node_count(nodes, len(responses))}"
+    refused, unserved = merge_unserved(
+        {
+            node: [part for part in result.unserved if in_namespace(part.object, namespace)]
+            for node, result in results.items()
+        }
+    )
+    verdict = "; ".join(filter(None, (verdict, refused)))
     scope = f"namespace {namespace}: " if namespace else ""
     return VerifyReport(
         *assess(
@@ -126,6 +138,7 @@ def verify_report(
         findings=findings,
         other_namespaces=len(all_findings) - len(findings),
         inconclusive=inconclusive,
+        unserved=unserved,
         warnings=group_notes({node: result.warnings for node, result in results.items()}),
         not_checked=gaps,
     )

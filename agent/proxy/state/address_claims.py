@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from agent.addresses import Family
+from agent.proxy.state.external_addresses import Unserved
 from agent.proxy.state.services import ADDRESS_CONFLICT, make_problems
 
 if TYPE_CHECKING:
@@ -80,9 +81,14 @@ Claims = dict[ClaimedAddress, Claim]
 
 def conflict_problems(key: Key, conflicts: Collection[Conflict]) -> tuple[Problem, ...]:
     """Describe a Service's conflicts. Only the node learns of winners in other namespaces."""
+    local = [each for each in conflicts if each.winner.namespace == key.namespace]
     foreign = [each for each in conflicts if each.winner.namespace != key.namespace]
-    public = [str(each) for each in conflicts if each.winner.namespace == key.namespace]
-    public += [f"{each.target} belongs to a Service in another namespace" for each in foreign]
+    texts = [(each.target, str(each)) for each in local]
+    texts += [
+        (each.target, f"{each.target} belongs to a Service in another namespace")
+        for each in foreign
+    ]
+    public = [Unserved(str(target), text) for target, text in texts]
     details = [replace(each, is_detail=True) for each in make_problems(key, map(str, foreign))]
     return (*make_problems(key, public, ADDRESS_CONFLICT), *details)
 

@@ -26,6 +26,7 @@ from agent.proxy.cluster.objects import (
     SliceEndpoint,
     key_of,
 )
+from agent.proxy.state.external_addresses import Message, Unserved
 from agent.proxy.state.limits import MAX_CANDIDATES, MAX_SERVICE_ENDPOINTS
 from agent.proxy.state.model import Endpoint
 from agent.proxy.state.services import (
@@ -85,7 +86,7 @@ def normalize_slice(
     key = key_of(endpoint_slice)
     address_type = endpoint_slice.address_type
     service = (endpoint_slice.metadata.labels or {}).get(LABEL_SERVICE_NAME)
-    messages: list[str] = []
+    messages: list[Message] = []
 
     if address_type == "FQDN":
         return None, ()
@@ -126,9 +127,11 @@ def _parse_endpoint_ip(entry: SliceEndpoint, family: Family, report: ReportProbl
     if not entry.addresses:
         report("an endpoint has no address")
     elif parsed is None or parsed[0] is not family:
-        report(f"endpoint address {text[:80]!r} is not an {family.value} address")
+        subject = f"endpoint address {text[:80]!r}"
+        report(Unserved(subject, f"{subject} is not an {family.value} address"))
     elif not can_be_endpoint(parsed[1]):
-        report(f"endpoint address {parsed[1]} is loopback, link-local or unspecified")
+        subject = f"endpoint address {parsed[1]}"
+        report(Unserved(subject, f"{subject} is loopback, link-local or unspecified"))
     else:
         return parsed[1]
     return ""

@@ -32,6 +32,19 @@ _SETTINGS = {
 }
 
 
+class Unserved(NamedTuple):
+    """An address or port that gets no rules. ``str`` gives the message.
+
+    ``subject`` names it in a few words, for the first line of a report.
+    """
+
+    subject: str
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
 class IgnoredAddress(NamedTuple):
     """A valid IP that a Service lists, but that gets no rules. ``str`` gives the message.
 
@@ -48,6 +61,11 @@ class IgnoredAddress(NamedTuple):
     def __str__(self) -> str:
         where = f" on port {self.port}/tcp" if self.port else ""
         return f"{self.what} {self.ip} is ignored{where}: {self.reason}"
+
+    @property
+    def subject(self) -> str:
+        """See ``Unserved``."""
+        return f"{self.ip} port {self.port}/tcp" if self.port else self.ip
 
     @classmethod
     def not_allowed(cls, what: str, ip: str) -> IgnoredAddress:
@@ -75,9 +93,16 @@ class ClosedFamily(NamedTuple):
             f" {self.origin} has no usable {self.family.value} range; add one"
         )
 
+    @property
+    def subject(self) -> str:
+        """See ``Unserved``."""
+        return f"{self.family.value} load balancer IPs"
 
-#: A problem's message, or the data behind it if ``explain`` needs that.
-Message = str | IgnoredAddress | ClosedFamily
+
+#: A part of an object that clients can't use. ``explain`` needs the data of the last two.
+Refusal = Unserved | IgnoredAddress | ClosedFamily
+#: A problem's message. A plain string is about something that keeps no client from connecting.
+Message = str | Refusal
 
 
 class FamilyAddresses(NamedTuple):
@@ -136,8 +161,8 @@ class AddressReader:
     def __init__(
         self, service: Service, total_ports: int, *, external: Allowlist, load_balancer: Allowlist
     ) -> None:
-        self.invalid: list[str] = []
-        self.excess: list[str] = []
+        self.invalid: list[Message] = []
+        self.excess: list[Unserved] = []
         self.not_allowed: list[IgnoredAddress] = []
         self.denied: list[Message] = []
         self._total_ports = total_ports
@@ -179,16 +204,18 @@ class AddressReader:
         # give it precedence over other Services' addresses.
         if self._requested_ip in external:
             external = tuple(ip for ip in external if ip != self._requested_ip)
-            self.denied.append(
+            text = (
                 f"external IP {self._requested_ip} is also its loadBalancerIP, to which"
                 f" {self._ranges_origin} applies, so it is not served until the load balancer"
                 " has that IP"
             )
+            self.denied.append(Unserved(self._requested_ip, text))
         if external and len(self._ingress) > MAX_ADDRESSES:
-            self.denied.append(
+            text = (
                 "its external IPs are not served, because they may be among the load balancer IPs"
                 f" that are too many to read, to which {self._ranges_origin} applies"
             )
+            self.denied.append(Unserved("external IPs", text))
             external = ()
 
         usable = self._apply_limit(ranges, MAX_SOURCE_RANGES, "source ranges")
@@ -211,7 +238,8 @@ class AddressReader:
         """Return the items within one port's share of ``limit``, and report any excess."""
         share = limit // self._total_ports
         if len(items) > share:
-            self.excess.append(f"it has {len(items)} {what}, of which {share} are used")
+            text = f"it has {len(items)} {what}, of which {share} are used"
+            self.excess.append(Unserved(f"some {what}", text))
         return tuple(items[:share])
 
     def _parse(
@@ -219,21 +247,23 @@ class AddressReader:
     ) -> dict[Family, list[str]]:
         """Group the valid IPs or CIDRs by family, and report invalid ones unless they are blank."""
         if len(texts) > limit:
-            self.excess.append(f"it has {len(texts)} {what}s, of which {limit} are read")
+            text = f"it has {len(texts)} {what}s, of which {limit} are read"
+            self.excess.append(Unserved(f"some {what}s", text))
         noun = "an IP address" if parse is parse_ip else "a CIDR"
         valid: dict[Family, list[str]] = {}
         for text in texts[:limit]:
             if parsed := parse(text):
                 valid.setdefault(parsed[0], []).append(parsed[1])
             elif text.strip():
-                self.invalid.append(f"{what} {text[:80]!r} is not {noun}")
+                subject = f"{what} {text[:80]!r}"
+                self.invalid.append(Unserved(subject, f"{subject} is not {noun}"))
         return valid
 
     def _usable_ips(self, ips: list[str], what: str) -> tuple[str, ...]:
         """Drop and report the IPs that aren't allowed, and then those over the size limit."""
         allowed = []
         for ip in ips:
-            if is_loopback(ip):
+            if is_loopback(ip):  # no refusal: "minikube tunnel" serves it on the user's machine
                 self.invalid.append(f"{what} {ip} is a loopback address")
             elif is_allowed(ip, self._allowlists[what]):
                 allowed.append(ip)

@@ -23,9 +23,9 @@ from agent.proxy.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, ch
 from agent.proxy.state.external_addresses import (
     AddressReader,
     Allowlist,
-    ClosedFamily,
-    IgnoredAddress,
     Message,
+    Refusal,
+    Unserved,
     ingress_of,
 )
 from agent.proxy.state.limits import MAX_PORTS
@@ -50,6 +50,8 @@ ADDRESS_NOT_ALLOWED = "AddressNotAllowed"
 CLIENTS_DENIED = "LoadBalancerClientsDenied"
 #: The ``reason`` of the Event that reports an address that another Service has.
 ADDRESS_CONFLICT = "AddressConflict"
+#: The subject of a refusal that leaves nothing of an object.
+WHOLE_OBJECT = "all ports"
 #: The values that the API allows in enum fields, default first. An unknown value is treated as the
 #: default, except that a load balancer IP with an unknown ``ipMode`` is ignored.
 _TYPES = ("ClusterIP", "NodePort", "LoadBalancer", "ExternalName")
@@ -78,7 +80,7 @@ class Problem(msgspec.Struct, frozen=True):
     event: str = ""
     exceeds_limit: bool = False  # the problem is an exceeded size limit, not an invalid value
     is_detail: bool = False  # it only adds what another problem's Event must not reveal
-    data: IgnoredAddress | ClosedFamily | None = None  # what ``text`` says, for ``explain``
+    refusal: Refusal | None = None  # what ``text`` is about, if clients can't use that
 
 
 class AddressPolicy(msgspec.Struct, frozen=True):
@@ -99,15 +101,15 @@ class AddressPolicy(msgspec.Struct, frozen=True):
 
 ANY_ADDRESS = AddressPolicy()
 #: A callback that receives a message about a problem with the object being parsed.
-ReportProblem = Callable[[str], None]
+ReportProblem = Callable[[Message], None]
 
 
 def make_problems(key: Key, texts: Iterable[Message], event: str = "") -> tuple[Problem, ...]:
     """Convert messages about an object into Problems, deduplicating and truncating them.
 
-    Messages after the first ten are replaced by a single "and N more".
+    Refusals come first. Messages after the first ten are replaced by a single "and N more".
     """
-    unique = list(dict.fromkeys(texts))
+    unique = sorted(dict.fromkeys(texts), key=lambda message: isinstance(message, str))
     reported = unique[:_MAX_PROBLEMS]
     more = len(unique) - _MAX_PROBLEMS
     if more > 0:
@@ -117,7 +119,7 @@ def make_problems(key: Key, texts: Iterable[Message], event: str = "") -> tuple[
             key,
             truncate(str(message), _MAX_PROBLEM_CHARS),
             event,
-            data=None if isinstance(message, str) else message,
+            refusal=None if isinstance(message, str) else message,
         )
         for message in reported
     )
@@ -142,7 +144,8 @@ def service_ports(
     if not _is_proxied(service):
         return {}, ()
     if not is_dns_label(key.name) or not is_dns_label(key.namespace):
-        return {}, make_problems(key, ["its name or namespace is not a DNS label"])
+        text = "its name or namespace is not a DNS label"
+        return {}, make_problems(key, [Unserved(WHOLE_OBJECT, text)])
 
     annotation = (service.metadata.annotations or {}).get(ANNOTATION_ALGORITHM)
     choice = choose_algorithm(annotation, algorithms)
@@ -154,7 +157,7 @@ def service_ports(
     excess = dict.fromkeys((*reader.excess, *addresses.excess))
     return ports, (
         *make_problems(key, (*addresses.invalid, *reader.invalid)),
-        *(Problem(key, text, exceeds_limit=True) for text in excess),
+        *(Problem(key, each.text, exceeds_limit=True, refusal=each) for each in excess),
         *make_problems(key, annotation_texts, INVALID_ANNOTATION),
         *make_problems(key, addresses.not_allowed, ADDRESS_NOT_ALLOWED),
         *make_problems(key, addresses.denied, CLIENTS_DENIED),
@@ -173,7 +176,8 @@ def _cluster_ips(service: Service, report: ReportProblem) -> dict[Family, str]:
         if parsed := parse_ip(text):
             ips.setdefault(*parsed)
         elif text:
-            report(f"cluster IP {text[:80]!r} is not an IP address")
+            subject = f"cluster IP {text[:80]!r}"
+            report(Unserved(subject, f"{subject} is not an IP address"))
     return ips
 
 
@@ -220,8 +224,8 @@ class _ServiceReader:
     """
 
     def __init__(self, service: Service, policy: AddressPolicy, algorithm: Algorithm) -> None:
-        self.invalid: list[str] = []
-        self.excess: list[str] = []
+        self.invalid: list[Message] = []
+        self.excess: list[Unserved] = []
         self._service = service
         self._algorithm = algorithm
 
@@ -231,7 +235,8 @@ class _ServiceReader:
         ports = service.spec.ports or []
         self._ports = ports[: MAX_PORTS // families]
         if len(self._ports) < len(ports):
-            self.excess.append(f"it has {len(ports)} ports, of which {len(self._ports)} are used")
+            text = f"it has {len(ports)} ports, of which {len(self._ports)} are used"
+            self.excess.append(Unserved("some ports", text))
 
         self.addresses = AddressReader(
             service,
@@ -247,8 +252,10 @@ class _ServiceReader:
         for spec in self._ports:
             if port := read_port(spec, self.invalid.append):
                 name, protocol, number = port
-                if (name, protocol) in ports:
-                    self.invalid.append(f"port {name!r} is duplicated; using the last one")
+                if earlier := ports.get((name, protocol)):
+                    text = f"port {name!r} is duplicated; using the last one"
+                    is_lost = earlier.port != number
+                    self.invalid.append(Unserved(f"port {earlier.port}", text) if is_lost else text)
                 ports[name, protocol] = msgspec.structs.replace(
                     base,
                     port_name=name,
@@ -290,7 +297,8 @@ class _ServiceReader:
     def _optional_port(self, number: int | None, what: str) -> int:
         """Return a node port's number, or 0 if it is unset or invalid."""
         if number and number not in _PORT_NUMBERS:
-            self.invalid.append(f"{what} {number} is not between 1 and 65535")
+            subject = f"{what} {number}"
+            self.invalid.append(Unserved(subject, f"{subject} is not between 1 and 65535"))
             return 0
         return number or 0
 
@@ -305,15 +313,16 @@ def read_port(
     name = spec.name or ""
     protocol = PROTOCOLS.get(spec.protocol or "TCP")
     if name and not is_dns_label(name):
-        report(f"port name {name[:80]!r} is not a DNS label")
+        text = f"port name {name[:80]!r} is not a DNS label"
     elif protocol is None:
-        report(f"port {name!r} has unknown protocol {str(spec.protocol)[:80]!r}")
+        text = f"port {name!r} has unknown protocol {str(spec.protocol)[:80]!r}"
     elif not spec.port:
-        report(f"port {name!r} has no number")
+        text = f"port {name!r} has no number"
     elif spec.port not in _PORT_NUMBERS:
-        report(f"port {name!r} has number {spec.port}, which is not between 1 and 65535")
+        text = f"port {name!r} has number {spec.port}, which is not between 1 and 65535"
     else:
         return name, protocol, spec.port
+    report(Unserved(f"port {spec.port or name[:80]!r}", text))
     return None
 
 

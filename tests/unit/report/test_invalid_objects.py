@@ -1,12 +1,14 @@
 """Test that the status carries, as data, what ``explain`` needs to know about a Service."""
 
 import msgspec
+import pytest
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
 from agent.proxy.state.external_addresses import EXTERNAL_IP, ClosedFamily, IgnoredAddress
 from agent.proxy.state.services import AddressPolicy, service_ports
+from agent.proxy.state.store import Store
 from agent.proxy.sync.events import ObjectChecked
 from agent.report.status_client import decode
 from tests.support.decoded import key, service
@@ -35,3 +37,43 @@ def test_a_family_without_source_ranges_is_listed_as_closed():
     listed = first_listed(web, "shop/web")
 
     assert listed.closed_families == (ClosedFamily(Family.V4, "loadBalancerSourceRanges"),)
+
+
+def unserved(*services):
+    reporter = ReportingHarness().reporter
+    store = Store("node", AddressPolicy(external=("203.0.113.0/24",)))
+    for each in services:
+        for name, problems in store.put_service(each).problems.items():
+            reporter.observe(ObjectChecked(Kind.SERVICE, name, problems))
+    return [(part.object, part.subject) for part in reporter.status().unserved]
+
+
+@pytest.mark.parametrize(
+    ("fields", "subjects"),
+    [
+        ({"externalIPs": ["198.51.100.7"]}, ["198.51.100.7"]),
+        ({"externalIPs": ["seven"]}, ["external IP 'seven'"]),
+        ({"ports": [{"port": 80, "protocol": "QUIC"}]}, ["port 80"]),
+        ({"ports": [{"port": 80, "nodePort": 70000}]}, ["node port 70000"]),
+        ({"ports": [{"port": 80}, {"port": 81}]}, ["port 80"]),
+        (
+            {"ingress": ["198.51.100.1"], "loadBalancerSourceRanges": ["2001:db8::/32"]},
+            ["IPv4 load balancer IPs"],
+        ),
+        ({"ingress": ["127.0.0.1"]}, []),
+        ({"sessionAffinity": "Sometimes"}, []),
+    ],
+)
+def test_only_the_parts_that_clients_cannot_use_are_unserved(fields, subjects):
+    assert unserved(service(**fields)) == [("shop/web", subject) for subject in subjects]
+
+
+def test_an_address_that_another_service_has_is_unserved():
+    first = service("a", "10.96.0.1", externalIPs=["203.0.113.1"])
+    second = service("b", "10.96.0.2", externalIPs=["203.0.113.1"])
+
+    assert unserved(first, second) == [("shop/b", "203.0.113.1 port 80/tcp")]
+
+
+def test_a_repaired_service_is_no_longer_unserved():
+    assert unserved(service(externalIPs=["198.51.100.7"]), service()) == []
