@@ -32,17 +32,19 @@ from typing import TYPE_CHECKING
 
 from agent.backoff import backoff_delay
 from agent.proxy.state.ejection import NodeState
-from agent.proxy.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from agent.failover.nodes.peers import NodePeers
+    from agent.failover.nodes.probe_limit import ProbeLimit
 
 #: Minimum time between probes of a suspect. Hardened hosts often accept only one ping per second,
 #: so probing more often could make a healthy node stop replying.
 _SUSPECT_INTERVAL_SECONDS = 1.0
 _EJECTED_INTERVAL_SECONDS = 1.5
+#: With more dead nodes than this, that interval grows in proportion, and their probes are routine.
+_MANY_DEAD_NODES = 40
 _MAX_UNANSWERED_INTERVAL_SECONDS = 60.0
 #: An ejected node gets no traffic that could prove the ejection wrong, so ejections expire.
 _MAX_EJECTION_SECONDS = 120.0
@@ -71,10 +73,6 @@ _WITNESS_SAMPLE_SIZE = 3
 #: How long failed probes are ignored after this node was cut off. Once the link is back, Linux
 #: retries neighbor resolution once a second, so some nodes become reachable later than others.
 _RECONNECT_SECONDS = 1.5
-#: Maximum number of probes per second to UNANSWERED nodes, to avoid overflowing the kernel's
-#: neighbor table (1,024 entries by default). Each probe can add an entry, which stays for at least
-#: five seconds.
-_UNANSWERED_PROBE_RATE = 100
 #: How long a probe can go unanswered before we ask the API server whether the node's IP has
 #: changed. This is shorter than the probe's timeout, so a new IP can arrive before the probe fails.
 _OVERDUE_SECONDS = 0.5
@@ -187,15 +185,14 @@ class _Node:
     lost_probes: int = 0  # consecutive PROBE_LOST events
     lookups: int = 0
 
-    @property
-    def next_probe_at(self) -> float:
-        """The earliest time at which the next probe may start."""
+    def next_probe_at(self, dead_count: int) -> float:
+        """Return the earliest time at which the next probe may start."""
         if self.state is NodeState.UNANSWERED:
             maximum = _MAX_UNANSWERED_INTERVAL_SECONDS
             return self.probed_at + backoff_delay(self.failures, initial=1.0, maximum=maximum)
         if self.state in _IN_SERVICE:
             return self.probed_at + _SUSPECT_INTERVAL_SECONDS
-        return self.probed_at + _EJECTED_INTERVAL_SECONDS
+        return self.probed_at + _EJECTED_INTERVAL_SECONDS * max(1, dead_count / _MANY_DEAD_NODES)
 
     @property
     def timeout_at(self) -> float:
@@ -245,8 +242,8 @@ class NodeDetector:
     Args:
         peers: The other nodes and their endpoints, in both IP families.
         confirms_deaths: Returns whether to confirm deaths, which takes extra probes of witnesses.
-        start_probe: Starts probing an IP address. Returns False if too many probes are in flight.
-        start_witness: Like ``start_probe``, but may use capacity that is reserved for witnesses.
+        limit: Decides whether a probe may start.
+        start_probe: Starts probing an IP address.
         has_replied: Returns whether any of the given endpoint IPs has responded to a client since
             the given time, or None if that can't be determined.
         clock: Returns monotonic time in seconds.
@@ -261,8 +258,8 @@ class NodeDetector:
         peers: NodePeers,
         *,
         confirms_deaths: Callable[[], bool],
-        start_probe: Callable[[str], bool],
-        start_witness: Callable[[str], bool],
+        limit: ProbeLimit,
+        start_probe: Callable[[str], None],
         has_replied: Callable[[Collection[str], float], bool | None],
         clock: Callable[[], float],
     ) -> None:
@@ -270,10 +267,9 @@ class NodeDetector:
         self._peers = peers
         self._confirms_deaths = confirms_deaths
         self._start_probe = start_probe
-        self._start_witness = start_witness
+        self._limit = limit
         self._has_replied = has_replied
         self._clock = clock
-        self._unanswered_limit = RateLimit(_UNANSWERED_PROBE_RATE, _UNANSWERED_PROBE_RATE, clock)
         self._nodes: dict[str, _Node] = {}
         #: Nodes that have a new IP, have a probe in flight, or aren't ANSWERING. ``step`` visits
         #: only these and the suspects.
@@ -304,7 +300,10 @@ class NodeDetector:
         self._sweep |= self._peers.nodes_of(ips)
 
     def step(
-        self, results: Mapping[str, ProbeResult], unresponsive: Mapping[str, float] | None
+        self,
+        results: Mapping[str, ProbeResult],
+        unresponsive: Mapping[str, float] | None,
+        sample: Collection[str] = (),
     ) -> bool:
         """Process finished probes and expired timers, and start the probes that are due.
 
@@ -312,6 +311,7 @@ class NodeDetector:
             results: The probes that have finished since the last step, keyed by IP address.
             unresponsive: Maps endpoint IPs to how long they have been unresponsive, in
                 seconds. None means that this is unknown, which makes every node a suspect.
+            sample: If ``unresponsive`` is None, the unresponsive endpoint IPs that are known.
 
         Returns:
             Whether ``states`` or ``confirmed_dead`` may have changed.
@@ -319,8 +319,8 @@ class NodeDetector:
         has_changed = self._peers.refresh()
         if has_changed:
             self._sync_with_peers()
-        suspects = set(self._nodes) if unresponsive is None else self._peers.nodes_of(unresponsive)
-        suspects |= self._sweep
+        urgent = self._peers.nodes_of(unresponsive or sample)
+        suspects = set(self._nodes) if unresponsive is None else urgent | self._sweep
         nodes = [self._nodes[name] for name in self._active | suspects]
 
         for node in nodes:
@@ -332,7 +332,7 @@ class NodeDetector:
 
         if self._is_large_cluster or self._confirms_deaths():
             self._seek_witnesses(nodes, suspects, has_reply=ProbeResult.REPLIED in results.values())
-        self._schedule_probes(nodes, suspects)
+        self._schedule_probes(nodes, suspects, urgent)
         return has_changed
 
     def _sync_with_peers(self) -> None:
@@ -479,33 +479,40 @@ class NodeDetector:
 
         # When most of the cluster is down, a random sample could miss every live node, so add the
         # one that replied most recently.
-        sample = random.sample(list(candidates), min(_WITNESS_SAMPLE_SIZE, len(candidates)))
+        names = [
+            name for name, ip in candidates.items() if self._limit.has_room(ip, is_urgent=True)
+        ]
+        sample = random.sample(names, min(_WITNESS_SAMPLE_SIZE, len(names)))
         for name in candidates.keys() & {*sample, self._last_replied}:
-            if self._start_witness(candidates[name]) and name in self._nodes:
-                self._track_probe(self._nodes[name], is_suspect=name in suspects)
+            if self._limit.take(candidates[name], is_urgent=True):
+                self._start_probe(candidates[name])
+                if name in self._nodes:
+                    self._track_probe(self._nodes[name], is_suspect=name in suspects)
 
-    def _schedule_probes(self, nodes: list[_Node], suspects: set[str]) -> None:
+    def _schedule_probes(self, nodes: list[_Node], suspects: set[str], urgent: set[str]) -> None:
         now = self._clock()
         due = []
         for node in nodes:
             if node.probe:
                 self._look_up_if_overdue(node)
             elif node.name in suspects or node.state not in _IN_SERVICE:
-                if now >= node.next_probe_at:
+                if now >= node.next_probe_at(self._dead_count):
                     due.append(node)
             elif node.state is NodeState.ANSWERING:
                 self._active.discard(node.name)
         self.is_busy = bool(suspects or due) or any(node.probe for node in nodes)
 
-        # There may not be capacity for every probe. Start with the nodes that have waited longest,
-        # but put UNANSWERED nodes last, since they can't be ejected anyway.
-        due.sort(key=lambda node: (node.state is NodeState.UNANSWERED, node.probed_at))
-        for node in due:
-            if node.state is NodeState.UNANSWERED and not self._unanswered_limit.take():
-                return
-            if not self._start_probe(node.ip):
-                return
-            self._track_probe(node, is_suspect=node.name in suspects)
+        # Start with the nodes that have waited longest. Once one has to wait, so do the others of
+        # its urgency. Otherwise, recently probed addresses would keep their room forever.
+        has_few_dead = self._dead_count <= _MANY_DEAD_NODES
+        refused: set[bool] = set()
+        for node in sorted(due, key=lambda node: node.probed_at):
+            is_urgent = node.name in urgent or (node.state.is_ejected and has_few_dead)
+            if is_urgent not in refused and self._limit.take(node.ip, is_urgent=is_urgent):
+                self._start_probe(node.ip)
+                self._track_probe(node, is_suspect=node.name in suspects)
+            else:
+                refused.add(is_urgent)
 
     def _track_probe(self, node: _Node, *, is_suspect: bool) -> None:
         # A suspended node gets no traffic that could make it a suspect, so always treat it as one.

@@ -5,7 +5,6 @@ in the failover table record such endpoints in a set. This thread polls that set
 endpoints' nodes. It then tells the main loop which nodes to eject.
 """
 
-import functools
 import math
 import queue
 import time
@@ -16,6 +15,8 @@ from agent.errors import KernelError
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.node_detector import NodeDetector
+from agent.failover.nodes.probe_limit import ProbeLimit
+from agent.linux import sysctl
 from agent.linux.netlink import PersistentSocket
 from agent.linux.worker import Worker
 from agent.proxy.state.ejection import NO_EJECTION, Ejection
@@ -34,11 +35,13 @@ _MIN_UNRESPONSIVE_SECONDS = 0.1
 #: The polling interval while any node needs probing, and the interval the rest of the time.
 _BUSY_POLL_SECONDS = 0.1
 _IDLE_POLL_SECONDS = 0.2
-#: If more endpoints than this are unresponsive, stop reading the set and probe every node for
+#: If this many endpoints are unresponsive, stop reading the set and probe every node for
 #: ``_PROBE_ALL_SECONDS``. Otherwise, a flood of unresponsive pods could hide a dead node by filling
 #: the set or making it slow to read.
 MAX_UNRESPONSIVE_ENDPOINTS = 500
 _PROBE_ALL_SECONDS = 2.0
+#: Linux's default for ``gc_thresh3``.
+_DEFAULT_NEIGHBOR_TABLE_SIZE = 1024
 _READ_FAILED_EVENT = "cannot read unresponsive endpoints, retrying"
 
 
@@ -75,8 +78,8 @@ class DetectorThread(Worker):
         self._detector = NodeDetector(
             peers,
             confirms_deaths=lambda: self.confirms_deaths,
+            limit=ProbeLimit(_neighbor_table_size(), time.monotonic),
             start_probe=self._prober.start,
-            start_witness=functools.partial(self._prober.start, is_witness=True),
             has_replied=self._has_replied,
             clock=time.monotonic,
         )
@@ -84,6 +87,7 @@ class DetectorThread(Worker):
         self._to_check: queue.SimpleQueue[Collection[str]] = queue.SimpleQueue()
         self._socket = PersistentSocket()
         self._probe_all_until = -math.inf
+        self._sample: Collection[str] = ()  # of the unresponsive IPs, while there are too many
         self._warnings = RateLimit(1 / 60, 1, time.monotonic)
 
     def watch(self, family: Family) -> None:
@@ -114,7 +118,7 @@ class DetectorThread(Worker):
         """
         while not self._to_check.empty():
             self._detector.check(self._to_check.get())
-        if self._detector.step(self._prober.poll(), self._read_unresponsive()):
+        if self._detector.step(self._prober.poll(), self._read_unresponsive(), self._sample):
             self.confirmed_dead = self._ejection_of(self._detector.confirmed_dead())
             states = self._detector.states()
             ejection = self._ejection_of([name for name in states if states[name].is_ejected])
@@ -143,6 +147,7 @@ class DetectorThread(Worker):
         if time.monotonic() < self._probe_all_until:
             return None
 
+        self._sample = ()
         ips: dict[str, float] = {}
         for family in self._families & self._peers.endpoints.families:
             try:
@@ -152,7 +157,8 @@ class DetectorThread(Worker):
                 self._warn(error)
                 self.record_failure("read", error)
                 return None
-            if durations is None:
+            if len(durations) == MAX_UNRESPONSIVE_ENDPOINTS:
+                self._sample = [*ips, *durations]
                 self.record_success("read")
                 self._socket.close()
                 self._probe_all_until = time.monotonic() + _PROBE_ALL_SECONDS
@@ -180,3 +186,9 @@ class DetectorThread(Worker):
         """
         if self._warnings.take():
             logs.get().warning(_READ_FAILED_EVENT, error=str(error))
+
+
+def _neighbor_table_size() -> int:
+    """Return the smaller IP family's ``gc_thresh3``, or its default if the sysctl isn't visible."""
+    sizes = [sysctl.read_int(f"net/{name}/neigh/default/gc_thresh3") for name in ("ipv4", "ipv6")]
+    return min(filter(None, sizes), default=_DEFAULT_NEIGHBOR_TABLE_SIZE)

@@ -82,20 +82,18 @@ class ReplyReader:
     def __init__(self, sock: NetlinkSocket) -> None:
         self._socket = sock
 
-    def unresponsive(self, family: Family, limit: int) -> dict[str, float] | None:
+    def unresponsive(self, family: Family, limit: int) -> dict[str, float]:
         """Map each unresponsive endpoint IP to how long it has been unresponsive, in seconds.
 
         An endpoint is unresponsive if it hasn't replied since a client sent it a SYN or UDP
         request, or since its ACK became overdue. The duration starts over after five seconds, when
         the IP's set element expires.
 
-        Returns None if there are more than ``limit`` IPs. That abandons the netlink dump partway
-        through, so the socket can't be reused.
+        Stops at ``limit`` IPs. That abandons the netlink dump partway through, so the socket can't
+        be reused.
         """
         unresponsive_set = NftSet(family, FAILOVER_TABLE, sets.UNRESPONSIVE.name, (str,))
-        entries = list(islice(unresponsive_set.scan(self._socket), limit + 1))
-        if len(entries) > limit:
-            return None
+        entries = islice(unresponsive_set.scan(self._socket), limit)
         return {str(ip): sets.UNRESPONSIVE.seconds - ttl for (ip,), ttl, _ in entries}
 
     def connections(self, family: Family, source: DynamicSet) -> dict[SetKey, float]:

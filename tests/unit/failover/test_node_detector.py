@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover.node_detector import NodeDetector, ProbeResult
+from agent.failover.nodes.probe_limit import ProbeLimit
 from agent.proxy.state.ejection import NodeState
 from tests.support.destinations import A, B, C, PeersHarness, on
 
@@ -45,12 +46,13 @@ class Network(PeersHarness):
         unresponsive_seconds: How long those endpoints are reported to have been unresponsive.
         replied_at: When each endpoint last replied to a client.
         probes: How many probes have been started, by node IP.
-        max_in_flight: The limit on concurrent probes. Probes of witnesses may exceed it.
+        history: The time and IP of every probe.
+        sample: The unresponsive endpoint IPs that are known even if ``unresponsive`` is None.
         failure: The result of a probe that gets no reply.
         can_read_replies: Whether the detector can find out which endpoints have replied.
     """
 
-    def __init__(self, *, confirms_deaths: bool = False) -> None:
+    def __init__(self, *, confirms_deaths: bool = False, table_size: int = 1024) -> None:
         super().__init__(red=RED, blue=BLUE)
         self.put(on("red", A), on("red", B), on("blue", C))
         self.confirms_deaths = confirms_deaths
@@ -59,7 +61,8 @@ class Network(PeersHarness):
         self.unresponsive_seconds = STEP
         self.replied_at: dict[str, float] = {}
         self.probes: Counter[str] = Counter()
-        self.max_in_flight = 1000
+        self.history: list[tuple[float, str]] = []
+        self.sample: Collection[str] = ()
         self.failure = ProbeResult.NO_REPLY
         self.can_read_replies = True
         self._running: dict[str, float] = {}
@@ -67,7 +70,7 @@ class Network(PeersHarness):
             self.peers,
             confirms_deaths=lambda: self.confirms_deaths,
             start_probe=self._start,
-            start_witness=self._start_witness,
+            limit=ProbeLimit(table_size, self.clock),
             has_replied=self._has_replied,
             clock=self.clock,
         )
@@ -95,7 +98,7 @@ class Network(PeersHarness):
                 if self.unresponsive is None
                 else dict.fromkeys(self.unresponsive, self.unresponsive_seconds)
             )
-            self.detector.step(self._take_finished_probes(), unresponsive)
+            self.detector.step(self._take_finished_probes(), unresponsive, self.sample)
             states.add(self.red)
         return states
 
@@ -114,13 +117,10 @@ class Network(PeersHarness):
             del self._running[ip]
         return results
 
-    def _start(self, ip: str) -> bool:
-        return len(self._running) < self.max_in_flight and self._start_witness(ip)
-
-    def _start_witness(self, ip: str) -> bool:
+    def _start(self, ip: str) -> None:
         self._running[ip] = self.clock()
         self.probes[ip] += 1
-        return True
+        self.history.append((self.clock(), ip))
 
     def _has_replied(self, ips: Collection[str], since: float) -> bool | None:
         if not self.can_read_replies:
@@ -197,19 +197,13 @@ def test_dead_node_is_ejected_even_if_unresponsive_endpoints_are_unknown(network
     assert NodeState.EJECTED in network.run(STEP + PROBE)
 
 
-def test_nodes_take_turns_if_probes_must_wait(network: Network) -> None:
-    network.max_in_flight = 1
-    network.unreachable = {RED, BLUE}
-    network.unresponsive = [A, C]
-    network.can_read_replies = False  # prevents ejection, so both nodes keep being probed
-    network.run(10 * PROBE)
-    assert network.probes == {RED: 1 + 5, BLUE: 1 + 5}
-
-
 def add_zone(network: Network, size: int = 60) -> tuple[list[str], list[str]]:
     """Replace node blue with ``size`` nodes that have one pod each. Return (node IPs, pod IPs)."""
-    zone = {f"zone-{number}": (f"198.51.100.{number}",) for number in range(1, size + 1)}
-    pods = [f"10.64.{number}.9" for number in range(1, size + 1)]
+    zone = {
+        f"zone-{number}": (f"198.18.{number // 256}.{number % 256}",)
+        for number in range(1, size + 1)
+    }
+    pods = [f"10.{64 + number // 256}.{number % 256}.9" for number in range(1, size + 1)]
     network.directory.addresses = {"red": (RED,), **zone}
     network.put(on("red", A), *map(on, zone, pods, strict=True))
     network.run(1)
@@ -217,19 +211,18 @@ def add_zone(network: Network, size: int = 60) -> tuple[list[str], list[str]]:
 
 
 def kill_zone(network: Network, *, suspects: int) -> None:
-    """Add 60 nodes, make them unreachable, and run with a limit of ten concurrent probes.
+    """Add 60 nodes, make them unreachable, and run for five minutes.
 
     Only the first ``suspects`` nodes have a pod that is reported as unresponsive.
     """
     nodes, pods = add_zone(network)
-    network.max_in_flight = 10
     network.unreachable = set(nodes)
     network.unresponsive = pods[:suspects]
     network.run(300)  # long enough for red, the only live node, to be picked as a witness
 
 
 @pytest.mark.parametrize(("suspects", "ejected"), [(9, 9), (10, 60)])
-def test_ten_dead_nodes_trigger_a_probe_of_every_node_even_if_probes_must_wait(
+def test_ten_dead_nodes_trigger_a_probe_of_every_node(
     network: Network, suspects: int, ejected: int
 ) -> None:
     kill_zone(network, suspects=suspects)
@@ -296,13 +289,69 @@ def test_false_alarms_need_no_witnesses(network: Network) -> None:
     assert {network.probes[ip] for ip in nodes} == {1}
 
 
-def test_first_probes_are_rate_limited(network: Network) -> None:
-    """Newly discovered nodes are probed at 100 per second, after an initial burst of 100.
-
-    The test runs for eight steps: one for the burst, and seven that allow 12.5 probes each.
-    """
+def test_probes_are_rate_limited(network: Network) -> None:
+    """The test runs for eight steps: one for the burst of 50, and seven that allow 12.5 each."""
     nodes, _ = add_zone(network, 250)
-    assert sum(network.probes[ip] for ip in nodes) == 187
+    assert sum(network.probes[ip] for ip in nodes) == 137
+
+
+@pytest.fixture(name="large")
+def _large() -> tuple[Network, list[str], list[str]]:
+    """Return a network with more nodes than its neighbor table holds, their IPs and pod IPs."""
+    network = Network(table_size=100)
+    nodes, pods = add_zone(network, 150)
+    network.run(300)
+    assert network.count(NodeState.ANSWERING) == 151
+    return network, nodes, pods
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_probes_leave_room_in_the_neighbor_table_if_all_endpoints_are_silent(
+    large: tuple[Network, list[str], list[str]], *, is_known: bool
+) -> None:
+    network, nodes, pods = large
+    network.unreachable = set(nodes[::3])
+    network.unresponsive = pods if is_known else None
+    network.run(200)
+
+    for start in {int(at) for at, _ in network.history}:
+        assert len({ip for at, ip in network.history if start <= at < start + 60}) <= 65
+
+
+def test_nodes_take_turns_if_probes_must_wait(large: tuple[Network, list[str], list[str]]) -> None:
+    network, nodes, _ = large
+    network.probes.clear()
+    network.unresponsive = None
+    network.run(300)
+    assert network.probes.keys() == {RED, *nodes}
+
+
+def test_known_suspect_does_not_wait_for_routine_probes(
+    large: tuple[Network, list[str], list[str]],
+) -> None:
+    network, nodes, pods = large
+    network.unresponsive = None
+    network.probes.clear()
+    network.run(10)
+    victim = next(index for index, ip in enumerate(nodes) if ip not in network.probes)
+
+    network.unreachable = {nodes[victim]}
+    network.sample = [pods[victim]]
+    network.run(STEP + PROBE)
+    assert network.count(NodeState.EJECTED) == 1
+
+
+def test_dead_zone_gets_under_30_probes_a_second(network: Network) -> None:
+    nodes, pods = add_zone(network, 350)
+    network.run(5)
+    network.unreachable = set(nodes[:300])
+    network.unresponsive = pods[:300]
+    network.run(10)
+    network.unresponsive = ()
+    network.probes.clear()
+    network.run(60)
+    assert network.count(NodeState.EJECTED) == 300
+    assert network.probes.total() < 30 * 60
 
 
 def test_probes_of_a_firewalled_node_back_off() -> None:

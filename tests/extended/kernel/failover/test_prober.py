@@ -114,10 +114,3 @@ def test_dropped_pings_are_logged_once_even_if_tcp_gets_a_reply(namespace: Names
     with capture_logs() as lines:
         probe_results(namespace, "accept", "127.0.0.1", "127.0.0.2")
     assert ["dropped its own ping" in line["event"] for line in lines] == [True]
-
-
-def test_at_most_200_probes_start_between_two_polls(namespace: Namespace) -> None:
-    counted: list[str] = []
-    with contextlib.closing(Prober(counted.append)) as prober:
-        namespace.call(lambda: [prober.start(f"127.0.1.{n}") for n in range(250)])
-    assert len(counted) == 200
