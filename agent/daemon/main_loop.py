@@ -81,8 +81,8 @@ class MainLoop:
         unbound_ports = components.reporting.health_ports.failed
         components.reporting.reporter.step(components.cleaners, unbound_ports)
         components.full_audit.step()
-        components.reporting.recorder.retry(components.reporting.reporter.is_current)
         if components.controller.ready:
+            components.reporting.send_events()
             components.kernel_check.step()
 
     def _handle_events(self) -> None:

@@ -28,6 +28,7 @@ from agent.report.http.responses import constant
 from agent.report.metrics import Metrics
 from agent.report.metrics_route import metrics_route
 from agent.report.reporter import Reporter
+from agent.report.service_events import count_nodes
 from agent.report.status_page import status_routes
 from agent.report.watch_metrics import WatchMetrics
 from agent.text import truncate
@@ -63,15 +64,16 @@ class Reporting:
         self, node: PreparedNode, store: Store, client: Client | None, watchdog: Watchdog
     ) -> None:
         self._node = node
+        self._store = store
         self._config = config = node.config
         self.metrics = self._make_metrics()
         self.watches = WatchMetrics(self.metrics)
         self.health = self._make_health(watchdog)
-        self.recorder = EventRecorder(client, node.settings.name)
+        self._recorder = EventRecorder(client, node.settings.name)
         self.reporter = Reporter(
             metrics=self.metrics,
             health=self.health,
-            create_event=self.recorder.record,
+            create_event=self._recorder.record,
             facts=self._describe(),
             mode=node.mode.name,
             node=node.settings.name,
@@ -105,6 +107,10 @@ class Reporting:
             agent_socket.serve_status(
                 lambda about: msgspec.json.encode(self.reporter.status(about))
             )
+
+    def send_events(self) -> None:
+        """Send the Events that are due. Call this from the main loop, once the store is filled."""
+        self._recorder.step(self.reporter.is_current, lambda: count_nodes(self._store))
 
     def transaction(self, family: Family, text: str) -> contextlib.AbstractContextManager[None]:
         """Log the input of iptables-restore or nft at debug level, and measure its run."""

@@ -86,10 +86,9 @@ class ServiceEvents:
         ``problem`` says what fails and why, and must be the same on every node.
         """
         period = dt.datetime.fromisoformat(since).timestamp() // _OUTAGE_PERIOD_SECONDS
-        problem = f"{problem} {period}"
-        self._create_event(
-            _event(self._record(key), "ConnectionsFailing", _SYNC, note, problem=problem)
-        )
+        record, problem = self._record(key), f"{problem} {period}"
+        event = _event(record, "ConnectionsFailing", _SYNC, note, problem=problem)
+        self._create_event(msgspec.structs.replace(event, is_outage=True))
 
     def is_current(self, event: NodeEvent) -> bool:
         """Return whether an Event that was posted earlier is still worth delivering."""
@@ -113,6 +112,12 @@ class ServiceEvents:
             wordings = sorted({_IP.sub("", item.text) for item in group})
             problem = f"{wordings} {_ports(record)}"
         return _event(record, reason, "ReadService", note, problem=problem)
+
+
+def count_nodes(store: Store) -> int:
+    """Count the nodes that have endpoints, as an estimate of how many agents there are."""
+    slices = (state for record in store for state in record.slices.values())
+    return len({endpoint.node for state in slices for endpoint in state.endpoints})
 
 
 def _event(

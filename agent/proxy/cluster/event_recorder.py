@@ -4,16 +4,24 @@ An Event about a Service goes to that Service's namespace. Many agents can find 
 They all give its Event the same name, so the API server stores the first one and rejects the others
 until it expires, by default after an hour.
 
+A rejected Event costs the server as much as a stored one, so each agent waits for a random turn,
+and its turns are further apart the larger the cluster is. If many agents find a problem, one of
+them has its turn within seconds. If only one does, the Event is late but not lost.
+
 Fields: https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/
 """
 
 import datetime as dt
 import hashlib
+import math
+import secrets
 import threading
 import time
 import uuid
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -32,16 +40,25 @@ log = logs.get(component=__name__)
 #: The namespace in which kubectl expects Events about Nodes.
 _NODE_NAMESPACE = "default"
 _MAX_NOTE_BYTES = 1024  # enforced by the API server
-#: Within this sliding window, duplicates are dropped and at most ``_MAX_EVENTS`` Events are sent.
+#: Duplicates are dropped for this long, and Events that couldn't be sent are retried this often.
 _WINDOW_SECONDS = 600.0
-_MAX_EVENTS = 64
-#: Events about Services have stricter limits, in total and per namespace, so that one tenant's
-#: broken Services can't use up all of ``_MAX_EVENTS``.
-_MAX_SERVICE_EVENTS = 48
-_MAX_EVENTS_PER_NAMESPACE = 16
+#: After a burst, each of an agent's queues sends one Event per interval.
+_INTERVAL_SECONDS = 10.0
+_BURST = 16
+#: How often all agents together have a turn for one kind of Event.
+_CLUSTER_TURNS_PER_SECOND = 25
+#: The most that Kubernetes supports. Anyone who can write EndpointSlices can invent more.
+_MAX_NODES = 5000
+_COUNT_NODES_SECONDS = 10.0
+#: Added to the range of the first turn, because the cluster can have more nodes than we know of.
+_MIN_SPREAD_SECONDS = 5.0
+#: One incident can cause hundreds of outages. Their Events, and those about the node, are dropped
+#: after this long plus a few turns, so that they aren't in the way of the next incident's.
+_STALE_SECONDS = 30.0
+_STALE_TURNS = 3
+_STEP_SECONDS = 1.0  # ``step`` is called at least this often
+_RANDOM = secrets.SystemRandom()
 _TIMEOUT_SECONDS = 10.0
-#: How often undelivered Events are offered again. One that failed also waits out its window.
-_RETRY_SECONDS = 30.0
 _PERMANENT_FAILURES = frozenset(
     {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.UNPROCESSABLE_ENTITY}
 )
@@ -58,11 +75,22 @@ class NodeEvent(msgspec.Struct, frozen=True):
     #: Tells the Service's problems with this ``reason`` apart. Unlike ``note``, it must be the same
     #: on every node.
     problem: str = ""
+    is_outage: bool = False  # whether it is about the Service's connections
 
     @property
-    def topic(self) -> tuple[Key | None, str]:
-        """What an Event about a Service has in common with the earlier ones that it supersedes."""
-        return self.service, self.reason
+    def is_lasting(self) -> bool:
+        """Whether the Event is about a Service's state, rather than an incident that passes."""
+        return bool(self.service) and not self.is_outage
+
+    @property
+    def namespace(self) -> str:
+        """The namespace to create the Event in."""
+        return self.service.namespace if self.service else _NODE_NAMESPACE
+
+    @property
+    def topic(self) -> str:
+        """What the Event has in common with the earlier ones that it supersedes."""
+        return f"{self.service} {self.reason}" if self.is_lasting else self.identity
 
     @property
     def identity(self) -> str:
@@ -70,6 +98,22 @@ class NodeEvent(msgspec.Struct, frozen=True):
         subject = f"{self.service} {self.uid} {self.problem}" if self.service else self.note
         text = f"{self.reason} {subject}"
         return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
+
+
+class _Pending(NamedTuple):
+    event: NodeEvent
+    queued_at: float  # monotonic
+    observed: dt.datetime
+
+
+@dataclass
+class _Queue:
+    """The unsent Events of one kind, by topic. The next turn is at ``start + share * spread``."""
+
+    pending: dict[str, _Pending] = field(default_factory=dict)
+    start: float = 0.0
+    share: float = 0.0
+    limited_until: float = -math.inf
 
 
 class EventRecorder:
@@ -81,10 +125,13 @@ class EventRecorder:
         self._client = client
         self._node_name = node_name
         self._clock = clock
-        #: The time and Service of each Event in the current window, by its identity.
-        self._sent: dict[str, tuple[float, Key | None]] = {}
-        #: The latest Event per Service and reason that the API server doesn't have, next one first.
-        self._undelivered: dict[tuple[Key | None, str], NodeEvent] = {}
+        #: Events about the node, about outages and about Services' state never wait for each other.
+        self._queues: dict[tuple[bool, bool], _Queue] = defaultdict(_Queue)
+        self._turn_seconds = 0.0
+        self._count_nodes_at = 0.0
+        #: The time and namespace of each Event sent in the current window, by its identity.
+        self._sent: dict[str, tuple[float, str]] = {}
+        self._failed: dict[str, _Pending] = {}
         self._retry_at = 0.0
         #: The namespaces that got a 403. Retries wait until one of them accepts a new Event.
         self._denied_in: set[str] = set()
@@ -92,84 +139,113 @@ class EventRecorder:
         self._lock = threading.Lock()
 
     def record(self, event: NodeEvent) -> None:
-        """Send an Event in the background, unless it is a recent duplicate or exceeds a rate limit.
-
-        An Event about a Service is kept for ``retry`` until it is delivered.
-        """
+        """Queue an Event for ``step``, unless it is a recent duplicate. Any thread may call."""
         if not self._client:
             return
         with self._lock:
-            self._slide_window(now := self._clock())
-            if event.service:
-                self._undelivered[event.topic] = event
-            self._offer(self._client, event, now)
+            now = self._clock()
+            sent = self._sent.get(event.identity)
+            if not sent or now - sent[0] >= _WINDOW_SECONDS:
+                self._failed.pop(event.topic, None)
+                self._queue_for(event).pending[event.topic] = _Pending(
+                    event, now, dt.datetime.now(dt.UTC)
+                )
 
-    def retry(self, is_current: Callable[[NodeEvent], bool]) -> None:
-        """Offer the undelivered Events again if that is due, and drop those that are outdated."""
-        now = self._clock()
-        if not self._client or now < self._retry_at:
+    def step(self, is_current: Callable[[NodeEvent], bool], count_nodes: Callable[[], int]) -> None:
+        """Send the Events whose turn has come in the background, and drop the outdated ones."""
+        if not self._client:
             return
-        self._retry_at = now + _RETRY_SECONDS
         with self._lock:
-            self._slide_window(now)
-            for event in list(self._undelivered.values()):
-                if not is_current(event):
-                    del self._undelivered[event.topic]
-                elif not self._denied_in:
-                    self._offer(self._client, event, now)
+            now = self._clock()
+            if now >= self._retry_at:
+                self._retry(is_current, now)
+            for queue in self._queues.values():
+                if queue.pending and now >= self._count_nodes_at:
+                    self._count_nodes_at = now + _COUNT_NODES_SECONDS
+                    self._turn_seconds = min(count_nodes(), _MAX_NODES) / _CLUSTER_TURNS_PER_SECOND
+                while pending := self._take(queue, is_current, now):
+                    self._sent[pending.event.identity] = now, pending.event.namespace
+                    args = self._client, pending
+                    threading.Thread(
+                        target=self._send, args=args, name="event", daemon=True
+                    ).start()
 
-    def _slide_window(self, now: float) -> None:
-        self._sent = {
-            identity: (at, service)
-            for identity, (at, service) in self._sent.items()
-            if now - at < _WINDOW_SECONDS
+    def _queue_for(self, event: NodeEvent) -> _Queue:
+        """Return the queue to add an Event to. An empty one draws its next turn."""
+        queue = self._queues[event.is_lasting, event.is_outage]
+        if not queue.pending:
+            queue.start, queue.share = max(queue.start, self._clock()), _RANDOM.random()
+        return queue
+
+    def _retry(self, is_current: Callable[[NodeEvent], bool], now: float) -> None:
+        self._retry_at = now + _WINDOW_SECONDS
+        self._failed = {key: each for key, each in self._failed.items() if is_current(each.event)}
+        while self._failed and not self._denied_in:
+            topic, failed = self._failed.popitem()
+            self._queue_for(failed.event).pending.setdefault(topic, failed._replace(queued_at=now))
+
+    def _take(
+        self, queue: _Queue, is_current: Callable[[NodeEvent], bool], now: float
+    ) -> _Pending | None:
+        """Remove and return a queue's next Event, or return None if it has to wait."""
+        spread = self._turn_seconds + _MIN_SPREAD_SECONDS
+        if not queue.pending or now < max(queue.start + queue.share * spread, queue.limited_until):
+            return None
+
+        oldest = now - _STALE_SECONDS - _STALE_TURNS * self._turn_seconds
+        queue.pending = {
+            topic: each
+            for topic, each in queue.pending.items()
+            if (is_current(each.event) if each.event.is_lasting else each.queued_at >= oldest)
         }
+        if not queue.pending:
+            return None
+        # A small cluster has several turns per step, which must not be lost.
+        queue.start, queue.share = max(queue.start, now - _STEP_SECONDS) + self._turn_seconds, 0.0
+        burst_start = now - (_BURST - 1) * _INTERVAL_SECONDS
+        queue.limited_until = max(queue.limited_until, burst_start) + _INTERVAL_SECONDS
 
-    def _offer(self, client: Client, event: NodeEvent, now: float) -> None:
-        if not self._is_within_limits(event) or event.identity in self._sent:
-            return
-        self._sent[event.identity] = now, event.service
-        if event.service:  # go to the back, so that Events that keep failing can't starve the rest
-            self._undelivered[event.topic] = self._undelivered.pop(event.topic)
-        threading.Thread(target=self._send, args=(client, event), name="event", daemon=True).start()
+        # Namespaces take turns, so that one tenant can't hold up the others. Then the newest goes
+        # first, give or take the spread, so that the agents don't all pick the same one.
+        self._sent = {key: at for key, at in self._sent.items() if now - at[0] < _WINDOW_SECONDS}
+        sent = Counter(namespace for _, namespace in self._sent.values())
+        chosen = max(
+            queue.pending.values(),
+            key=lambda each: (
+                -sent[each.event.namespace],
+                each.queued_at + _RANDOM.random() * spread,
+            ),
+        )
+        return queue.pending.pop(chosen.event.topic)
 
-    def _is_within_limits(self, event: NodeEvent) -> bool:
-        if len(self._sent) >= _MAX_EVENTS:
-            return False
-        if event.service is None:
-            return True
-        namespaces = [service.namespace for _, service in self._sent.values() if service]
-        if len(namespaces) >= _MAX_SERVICE_EVENTS:
-            return False
-        return namespaces.count(event.service.namespace) < _MAX_EVENTS_PER_NAMESPACE
-
-    def _send(self, client: Client, event: NodeEvent) -> None:
-        body = make_event(event, self._node_name, dt.datetime.now(dt.UTC))
-        namespace = body["metadata"]["namespace"]
+    def _send(self, client: Client, pending: _Pending) -> None:
+        event = pending.event
+        body = make_event(event, self._node_name, pending.observed)
         try:
             client.create_event(body, timeouts=(_TIMEOUT_SECONDS, _TIMEOUT_SECONDS))
         except ApiError as error:
             status = error.status if isinstance(error, StatusError) else 0
             is_terminating = isinstance(error, StatusError) and error.is_namespace_terminating
-            is_needless = status == HTTPStatus.CONFLICT or is_terminating
-            if not is_needless:
-                self._note_failure(event, namespace, status, error)
-                if status not in _PERMANENT_FAILURES:
-                    return
+            if status != HTTPStatus.CONFLICT and not is_terminating:
+                self._note_failure(pending, status, error)
+                return
         with self._lock:
-            if namespace in self._denied_in:
+            if event.namespace in self._denied_in:
                 self._denied_in.clear()
-            if self._undelivered.get(event.topic) == event:
-                del self._undelivered[event.topic]
 
-    def _note_failure(self, event: NodeEvent, namespace: str, status: int, error: ApiError) -> None:
-        if status != HTTPStatus.FORBIDDEN:
-            log.warning("cannot send Event", reason=event.reason, error=str(error))
-            return
+    def _note_failure(self, pending: _Pending, status: int, error: ApiError) -> None:
+        event, is_denied = pending.event, status == HTTPStatus.FORBIDDEN
         with self._lock:
-            self._denied_in.add(namespace)
-            is_first, self._has_logged_denial = not self._has_logged_denial, True
-        if is_first:
+            # A denial may never be lifted, and incidents would pile up in the meantime.
+            if status not in _PERMANENT_FAILURES and (event.is_lasting or not self._denied_in):
+                self._failed[event.topic] = pending
+            is_first_denial = is_denied and not self._has_logged_denial
+            if is_denied:
+                self._denied_in.add(event.namespace)
+                self._has_logged_denial = True
+        if not is_denied:
+            log.warning("cannot send Event", reason=event.reason, error=str(error))
+        elif is_first_denial:
             log.warning(
                 "cannot send Event",
                 reason=event.reason,
@@ -182,7 +258,7 @@ class EventRecorder:
 def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, Any]:
     """Build an ``events.k8s.io/v1`` Event, truncating long fields to fit the API's limits."""
     if service := event.service:
-        metadata = {"name": f"onenth.{event.identity}", "namespace": service.namespace}
+        name = f"onenth.{event.identity}"
         regarding = {
             "kind": "Service",
             "namespace": service.namespace,
@@ -191,7 +267,6 @@ def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, 
         }
     else:
         name = f"{node_name[:200].rstrip('-.')}.{uuid.uuid4().hex[:16]}"
-        metadata = {"name": name, "namespace": _NODE_NAMESPACE}
         # Like the kubelet, put the node's name in ``uid``. ``kubectl describe node`` looks for
         # Events whose ``uid`` is the node's name.
         regarding = {"kind": "Node", "name": node_name, "uid": node_name}
@@ -199,7 +274,7 @@ def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, 
     return {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",
-        "metadata": metadata,
+        "metadata": {"name": name, "namespace": event.namespace},
         "eventTime": now.isoformat(timespec="microseconds").replace("+00:00", "Z"),
         "reportingController": "onenth.dev/agent",
         "reportingInstance": f"onenth-{node_name}"[:128],

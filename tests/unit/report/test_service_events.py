@@ -14,7 +14,7 @@ from agent.proxy.state.services import AddressPolicy
 from agent.proxy.state.store import Store
 from agent.proxy.sync.events import SyncFailed
 from agent.report.http.http_server import Listener
-from agent.report.service_events import ServiceEvents
+from agent.report.service_events import ServiceEvents, count_nodes
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.status_report import status_report
 from tests.support import decoded as cluster
@@ -162,6 +162,18 @@ def test_an_event_about_the_node_does_not_quote_a_rule(monkeypatch: pytest.Monke
     (notice,) = harness.notices
     assert notice.reason == "RulesOutOfDate"
     assert "payroll" not in notice.note
+
+
+def test_a_node_is_counted_once_however_many_endpoints_it_has() -> None:
+    store = Store("node-0")
+    for service, first in (("web", 0), ("db", 2)):
+        pods = [
+            {"addresses": [f"10.64.{first}.{n + 1}"], "nodeName": f"node-{first + n % 3}"}
+            for n in range(9)
+        ]
+        store.put_slice(cluster.endpoint_slice(*pods, service=service))
+
+    assert count_nodes(store) == 5
 
 
 # Local Services ------------------------------------------------------------------------------

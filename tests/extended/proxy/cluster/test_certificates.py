@@ -161,7 +161,12 @@ def test_event_recorder_trusts_an_intermediate_ca(chains: Path, tmp_path: Path) 
         kubeconfig = str(kubeconfig_for(server, directory / "ca.pem", tmp_path / "kubeconfig"))
         recorder = EventRecorder(make_client(kubeconfig), "node-1")
         recorder.record(NodeEvent("Reason", "Action", "A problem."))
-        until(lambda: server.events)
+
+        def is_delivered() -> bool:
+            recorder.step(lambda _: True, lambda: 1)
+            return bool(server.events)
+
+        until(is_delivered)
 
 
 def kubeconfig_for(server: FakeAPIServer, ca_bundle: Path, path: Path) -> Path:

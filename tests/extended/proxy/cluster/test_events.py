@@ -1,6 +1,7 @@
 """Tests for the agent's Kubernetes Events, on a real API server and with the manifest's role."""
 
 import contextlib
+import datetime as dt
 import itertools
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,7 @@ import yaml
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.proxy.cluster.client import make_client
-from agent.proxy.cluster.event_recorder import EventRecorder, NodeEvent
+from agent.proxy.cluster.event_recorder import EventRecorder, NodeEvent, _Pending
 from agent.proxy.cluster.objects import Key
 from tests.support import programs
 from tests.support.netns.running import RunningAgent
@@ -56,7 +57,7 @@ def send(api: RealApiServer, user: User, name: str, *events: NodeEvent) -> None:
     client = make_client(str(api.kubeconfig(user)))
     recorder = EventRecorder(client, name)
     for event in events:
-        api.namespace.call(recorder._send, client, event)
+        api.namespace.call(recorder._send, client, _Pending(event, 0.0, dt.datetime.now(dt.UTC)))
 
 
 def test_kubectl_describe_shows_each_problem_of_each_incarnation(

@@ -1,10 +1,9 @@
 """Tests for building and rate-limiting the Kubernetes Events that the agent posts."""
 
 import datetime as dt
-import queue
 import re
 import threading
-from typing import Any
+from collections import Counter
 
 import kubernetes_validate
 import pytest
@@ -63,58 +62,11 @@ def test_a_node_event_is_in_the_default_namespace() -> None:
     assert (event["metadata"]["namespace"], event["regarding"]["uid"]) == ("default", "node-1")
 
 
-def test_events_are_deduplicated_and_rate_limited() -> None:
-    """Within any ten minutes, duplicates are dropped and at most 64 Events are sent.
-
-    The same Event is recorded at 0, 1, 599 and 601 seconds, so only the first and last are sent. A
-    burst of distinct Events follows at 602 seconds. Only 63 of them are sent, because the Event
-    from a second earlier counts toward the limit.
-    """
-    sent: queue.Queue[str] = queue.Queue()
-
-    class FakeClient:
-        def create_event(self, event: dict[str, Any], timeouts: object) -> None:
-            assert timeouts
-            sent.put(event["note"])
-
-    times = iter((0.0, 1.0, 599.0, 601.0, *[602.0] * 1000))
-    events = EventRecorder(FakeClient(), "node-1", clock=lambda: next(times))  # type: ignore[arg-type]
-    for _ in range(4):
-        events.record(EVENT)
-    assert [sent.get(timeout=DEADLINE), sent.get(timeout=DEADLINE)] == [EVENT.note] * 2
-    for number in range(1000):
-        events.record(NodeEvent("A", "B", str(number)))
-
-    assert {sent.get(timeout=DEADLINE) for _ in range(63)} == {str(number) for number in range(63)}
-    assert sent.empty()
-
-
-def test_one_namespace_cannot_exhaust_the_rate_limit() -> None:
-    """A namespace is capped at 16 Events, which leaves room for other namespaces and the Node."""
-    sent: queue.Queue[str] = queue.Queue()
-
-    class FakeClient:
-        def create_event(self, event: dict[str, Any], timeouts: object) -> None:
-            assert timeouts
-            sent.put(event["note"])
-
-    events = EventRecorder(FakeClient(), "node-1")  # type: ignore[arg-type]
-    for number in range(100):
-        events.record(NodeEvent("A", "B", "tenant", Key("tenant", f"s{number}")))
-    events.record(NodeEvent("A", "B", "shop", Key("shop", "web")))
-    events.record(NodeEvent("A", "B", "node"))
-
-    assert sorted(sent.get(timeout=DEADLINE) for _ in range(18)) == [
-        "node",
-        "shop",
-        *["tenant"] * 16,
-    ]
-
-
-class Retries:
+class Agent:
     """A recorder with a manual clock, and an API server that fails while ``status`` is set."""
 
-    def __init__(self, status=0):
+    def __init__(self, nodes=3, status=0):
+        self.nodes = nodes
         self.status = status
         self.now = 0.0
         self.requests = []
@@ -126,70 +78,152 @@ class Retries:
         if self.status:
             raise StatusError(self.status, "no")
 
-    def record(self, count, namespace="shop"):
+    def record(self, count, namespace="shop", prefix="s", **fields):
         for number in range(count):
-            self.recorder.record(NodeEvent("A", "B", "C", Key(namespace, f"s{number}")))
-        return self._take_requests()
+            key = Key(namespace, f"{prefix}{number}")
+            self.recorder.record(NodeEvent("A", "B", "C", key, **fields))
 
-    def later(self, seconds, is_current=lambda _: True):
-        self.now += seconds
-        self.recorder.retry(is_current)
-        return self._take_requests()
-
-    def _take_requests(self):
-        for thread in threading.enumerate():
-            if thread.name == "event":
-                thread.join(DEADLINE)
+    def run(self, seconds, is_current=lambda _: True):
+        """Step once a second, and return the names of the objects that Events were sent about."""
+        for _ in range(seconds):
+            self.now += 1
+            self.recorder.step(is_current, lambda: self.nodes)
+            for thread in threading.enumerate():
+                if thread.name == "event":
+                    thread.join(DEADLINE)
         requests, self.requests = self.requests, []
         return requests
 
 
-def test_events_over_the_limit_are_sent_once_each_in_later_windows():
-    retries = Retries()
-    batches = [retries.record(40), *(retries.later(300) for _ in range(6))]
+@pytest.mark.parametrize("event", [EVENT, NodeEvent("A", "B", "About the node.")])
+def test_5000_agents_that_find_a_problem_at_once_spread_their_requests(event):
+    """25 requests a second are expected, and 100 would be 15 standard deviations more."""
+    agents = [Agent(nodes=5000) for _ in range(5000)]
+    for agent in agents:
+        agent.recorder.record(event)
 
-    assert [len(batch) for batch in batches] == [16, 0, 16, 0, 8, 0, 0]
-    assert len(set().union(*batches)) == 40
+    per_second = [sum(len(agent.run(1)) for agent in agents) for _ in range(5)]
+
+    assert sum(per_second) > 0
+    assert max(per_second) < 100
 
 
+def test_many_problems_at_once_are_all_reported_soon_without_more_requests():
+    agents = [Agent(nodes=1000) for _ in range(1000)]
+    for agent in agents:
+        agent.record(5)
+
+    requests = Counter(name for agent in agents for name in agent.run(10))
+
+    assert len(requests) == 5
+    assert requests.total() < 400
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+@pytest.mark.parametrize(("nodes", "seconds"), [(0, 5), (3, 6), (5000, 205), (10**6, 205)])
+def test_a_problem_that_only_one_node_finds_is_reported(nodes, seconds, is_outage):
+    agent = Agent(nodes)
+    agent.record(1, is_outage=is_outage)
+
+    assert agent.run(seconds) == ["s0"]
+
+
+def test_a_duplicate_is_dropped_for_ten_minutes():
+    agent = Agent()
+    batches = []
+    for seconds in (10, 580, 20, 10):
+        agent.recorder.record(EVENT)
+        batches.append(agent.run(seconds))
+
+    assert batches == [["web"], [], [], ["web"]]
+
+
+def test_events_over_the_rate_limit_are_sent_later_once_each():
+    agent = Agent()
+    agent.record(40)
+    first, rest = agent.run(9), agent.run(1200)
+
+    assert (len(first), len(rest), len({*first, *rest})) == (16, 24, 40)
+
+
+def test_one_namespace_cannot_hold_up_another():
+    agent = Agent()
+    agent.record(100, "tenant")
+    agent.run(20)
+    agent.record(1, prefix="web")
+    agent.now += 6
+    agent.record(100, "tenant", "newer")
+
+    assert "web0" in agent.run(10)
+
+
+def test_outages_do_not_delay_other_events():
+    agent = Agent()
+    agent.record(100, is_outage=True)
+    agent.run(10)
+    agent.record(10, prefix="typo")
+    agent.recorder.record(NodeEvent("A", "B", "About the node."))
+
+    assert {"node-1", *(f"typo{number}" for number in range(10))} <= set(agent.run(8))
+
+
+def test_past_outages_are_not_reported_late_and_do_not_delay_a_new_one():
+    agent = Agent()
+    agent.record(100, is_outage=True)
+    agent.run(60)
+    agent.record(1, prefix="new", is_outage=True)
+
+    assert (agent.run(6), agent.run(1200)) == (["new0"], [])
+
+
+def test_each_failing_port_of_a_service_is_reported():
+    agent = Agent()
+    for port in ("80", "443"):
+        agent.record(1, is_outage=True, problem=port)
+
+    assert agent.run(7) == ["s0", "s0"]
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
 @pytest.mark.parametrize(
     ("status", "expected"), [(500, ["s0"]), (429, ["s0"]), (409, []), (422, [])]
 )
-def test_an_event_is_sent_again_only_after_a_failure_that_can_pass(status, expected):
-    retries = Retries(status)
-    retries.record(1)
+def test_an_event_is_sent_again_only_after_a_failure_that_can_pass(status, expected, is_outage):
+    agent = Agent(status=status)
+    agent.record(1, is_outage=is_outage)
 
-    assert [retries.later(300), retries.later(300)] == [[], expected]
+    assert [agent.run(590), agent.run(30)] == [["s0"], expected]
 
 
 def test_events_that_keep_failing_do_not_starve_the_rest():
-    retries = Retries(500)
+    agent = Agent(status=500)
+    agent.record(20)
 
-    assert len({*retries.record(20), *retries.later(600), *retries.later(600)}) == 20
+    assert len(set(agent.run(1200))) == 20
 
 
 def test_an_outdated_event_is_not_sent():
-    retries = Retries()
-    retries.record(20)
+    agent = Agent()
+    agent.record(20)
 
-    assert retries.later(600, lambda event: event.service.name == "s19") == ["s19"]
-    assert retries.later(600) == []
+    assert agent.run(10, lambda event: event.service.name == "s19") == ["s19"]
+    assert agent.run(600) == []
 
 
 def test_a_missing_permission_causes_no_retries_and_one_log_line():
-    retries = Retries(403)
+    agent = Agent(status=403)
     with structlog.testing.capture_logs() as logs:
-        retries.record(20)
-        requests = retries.later(600) + retries.later(600)
+        agent.record(20)
+        requests = agent.run(1300)
 
-    assert (requests, len(logs)) == ([], 1)
+    assert (len(requests), len(logs)) == (20, 1)
 
 
 def test_retries_resume_once_a_namespace_that_denied_an_event_accepts_one():
-    retries = Retries(403)
-    retries.record(3)
-    retries.later(600)
-    retries.status = 0
-    retries.record(1)
+    agent = Agent(status=403)
+    agent.record(2)
+    agent.run(700)
+    agent.status = 0
+    agent.record(1, prefix="new")
 
-    assert sorted(retries.later(600)) == ["s1", "s2"]
+    assert sorted(agent.run(600)) == ["new0", "s0", "s1"]
