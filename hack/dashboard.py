@@ -45,9 +45,19 @@ def _increase(name: str) -> str:
 
 
 def _failures(matcher: str) -> tuple[str, str]:
+    """Return the query and legend for the failures of the worst Service ports.
+
+    A named series first appears with the failures so far, which ``increase`` ignores. So a new
+    series counts in full, unless it is only new because its agent wasn't scraped before.
+    """
+    series = f"onenth_service_failures_total{{{_LABELS}, {matcher}}}"
+    new = (
+        f"last_over_time({series}[$__rate_interval]) unless {series} offset $__rate_interval"
+        f" and on (node) up{{{_LABELS}}} offset $__rate_interval == 1"
+    )
     by = "service_namespace, service_name, service_port, reason"
-    rate = _rate("onenth_service_failures_total", by, f", {matcher}")
-    return f"topk(20, {rate})", "{{service_namespace}}/{{service_name}} {{service_port}} {{reason}}"
+    query = f"topk(20, sum by ({by}) (({new}) or increase({series}[$__rate_interval])))"
+    return query, "{{service_namespace}}/{{service_name}} {{service_port}} {{reason}}"
 
 
 def _quantile(share: str, name: str, by: str) -> str:
@@ -96,12 +106,12 @@ ROWS: dict[str, tuple[Panel, ...]] = {
     ),
     "Failing Services": (
         Panel(
-            "Failed connections", "ops", (_failures('reason!="recovered"'),), 12,
+            "Failed connections", "short", (_failures('reason!="recovered"'),), 12,
             description="Connection attempts that failed, for the 20 worst Service ports. Services"
             " are only named if metricsServiceNames is on.",
         ),
         Panel(
-            "Connections that needed a retry", "ops", (_failures('reason="recovered"'),), 12,
+            "Connections that needed a retry", "short", (_failures('reason="recovered"'),), 12,
             description="Connections that succeeded after a retry, for the 20 worst Service ports.",
         ),
     ),

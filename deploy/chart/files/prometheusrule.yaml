@@ -8,6 +8,7 @@ metadata:
 spec:
   groups:
     - name: onenth
+      # Keep each range well below its "for", or a single incident fires the alert once it is over.
       rules:
         - alert: OnenthDown
           expr: absent(up{job="onenth"} == 1)
@@ -47,9 +48,9 @@ spec:
           # The latency alone therefore proves nothing, so the node's syncs must be slow too.
           expr: >-
             histogram_quantile(0.99, sum by (instance, ip_family, le)
-            (rate(kubeproxy_network_programming_duration_seconds_bucket{job="onenth"}[10m]))) > 30
+            (rate(kubeproxy_network_programming_duration_seconds_bucket{job="onenth"}[5m]))) > 30
             and on (instance) histogram_quantile(0.99, sum by (instance, le)
-            (rate(kubeproxy_sync_proxy_rules_duration_seconds_bucket{job="onenth"}[10m]))) > 5
+            (rate(kubeproxy_sync_proxy_rules_duration_seconds_bucket{job="onenth"}[5m]))) > 5
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -58,13 +59,13 @@ spec:
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthprogrammingslow
         - alert: OnenthRestoreFailing
           expr: >-
-            increase(kubeproxy_sync_proxy_rules_iptables_restore_failures_total{job="onenth"}[15m]) > 0
-            or increase(kubeproxy_sync_proxy_rules_nftables_sync_failures_total{job="onenth"}[15m]) > 0
+            increase(kubeproxy_sync_proxy_rules_iptables_restore_failures_total{job="onenth"}[2m]) > 0
+            or increase(kubeproxy_sync_proxy_rules_nftables_sync_failures_total{job="onenth"}[2m]) > 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: Rule updates are failing on {{ $labels.instance }} ({{ $labels.ip_family }}).
-            description: iptables-restore or nft failed {{ $value | humanize }} times in the last 15 minutes. The agent retries, but Service changes are delayed. Check the agent's log for the errors.
+            description: iptables-restore or nft failed {{ $value | humanize }} times in the last two minutes. The agent retries, but Service changes are delayed. Check the agent's log for the errors.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthrestorefailing
         - alert: OnenthServiceQuarantined
           expr: onenth_quarantined_services{job="onenth"} > 0
@@ -98,11 +99,24 @@ spec:
             description: If another program changes the rules, the repair may be late. Run `onenth status` on the node to see why.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthchecksfailing
         - alert: OnenthServiceFailing
-          # The window is short, so that a burst of failures ends before the alert fires.
-          expr: >-
-            sum by (service_namespace, service_name, service_port, reason)
-            (rate(onenth_service_failures_total{job="onenth",reason!="recovered"}[3m])) > 0
-          for: 5m
+          # Connections failed in six of the last nine minutes, and still do. A client that calls
+          # every 90 s gets there, but a few short outages or a check every two minutes don't.
+          # Unlike rate(), comparing with a minute ago also sees a series' first value. Without a
+          # Service's name, each node is judged alone, or stray failures would add up.
+          expr: |-
+            count by (service_namespace, service_name, service_port, reason) (count_over_time((
+              count by (service_namespace, service_name, service_port, reason) (
+                onenth_service_failures_total{job="onenth",service_name!=""} > 0
+                unless onenth_service_failures_total == onenth_service_failures_total offset 1m
+              ) or count by (service_namespace, reason, instance) (
+                onenth_service_failures_total{job="onenth",service_name=""} > 0
+                unless onenth_service_failures_total == onenth_service_failures_total offset 1m
+              )
+            )[9m:1m]) >= 6)
+            and sum by (service_namespace, service_name, service_port, reason) (increase(
+              onenth_service_failures_total{job="onenth",reason=~"no_endpoints|no_local_endpoints|refused|unanswered"}[2m]
+            )) > 0
+          for: 2m
           labels: {severity: warning}
           annotations:
             summary: "Connections to {{ if $labels.service_name }}{{ $labels.service_namespace }}/{{ $labels.service_name }} {{ $labels.service_port }}{{ else }}a Service{{ end }} keep failing ({{ $labels.reason }})."
@@ -166,7 +180,7 @@ spec:
             description: Load balancers will not send this node any traffic for the affected Services. Find the ports in the agent's log, and stop the process that is using them.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthhealthcheckporttaken
         - alert: OnenthPortTaken
-          expr: increase(onenth_bind_failures_total{job="onenth"}[10m]) > 0
+          expr: increase(onenth_bind_failures_total{job="onenth"}[2m]) > 0
           for: 5m
           labels: {severity: warning}
           annotations:

@@ -1,5 +1,6 @@
 """Tests that run the Prometheus alerting rules against synthetic time series with promtool."""
 
+import json
 import subprocess
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -10,6 +11,7 @@ from tests.support import programs
 from tests.support.paths import DEPLOY
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
 RULES = DEPLOY / "chart/files/prometheusrule.yaml"
@@ -82,12 +84,12 @@ CASES = (
     Case(
         "OnenthRestoreFailing",
         {f"{SYNC}_iptables_restore_failures_total{{{V4}}}": "0x5 1+1x20"},
-        ("7x40",), 10, 13, f"{V4}, {WARNING}",
+        ("0x4 1x40",), 10, 13, f"{V4}, {WARNING}",
     ),
     Case(
         "OnenthRestoreFailing",
         {f"{SYNC}_nftables_sync_failures_total{{{V4}}}": "0x5 1+1x20"},
-        ("7x40",), 10, 13, f"{V4}, {WARNING}",
+        ("0x4 1x40",), 10, 13, f"{V4}, {WARNING}",
     ),
     # A Service is quarantined (left without rules) when the kernel rejects its rules. A Service
     # that exceeds a size limit has its own alert, and must neither mask nor trigger this one.
@@ -140,7 +142,7 @@ CASES = (
                 f'{FAILURES}{{{NODE}, {labels}reason="refused"}}': "0+1x20",
                 f"{FAILURES}{{{NODE}, {labels}{RECOVERED}}}": "0+60x20",
             },
-            ("0 500 1000x20", "0+60x20"), 5, 6, f'{labels}reason="refused", {WARNING}',
+            ("0 500 1000x20", "0+60x20"), 7, 8, f'{labels}reason="refused", {WARNING}',
         )
         for labels in (f"{WEB}, ", "")
     ),
@@ -185,7 +187,7 @@ CASES = (
     Case(
         "OnenthPortTaken",
         {f'onenth_bind_failures_total{{{NODE}, server="health"}}': "0+12x30"},
-        ("12x30",), 5, 8, f'{NODE}, server="health", {WARNING}',
+        ("0 12x30",), 5, 8, f'{NODE}, server="health", {WARNING}',
     ),
     Case(
         "OnenthInvalidDrops",
@@ -302,6 +304,130 @@ def test_rollouts_are_not_restarts(promtool: str, directory: Path) -> None:
     tests = {"rule_files": ["rules.yaml"], "tests": [test]}
     (directory / "tests.yaml").write_text(yaml.safe_dump(tests), "utf-8")
     run(promtool, directory, "test", "rules", "tests.yaml")
+
+
+def counter(failures: Sequence[int], interval: int, *, is_named: bool = True) -> str:
+    """Return half an hour's samples of a counter, given the second of each failure."""
+    totals = (sum(at <= now for at in failures) for now in range(0, 1801, interval))
+    return " ".join("_" if is_named and not total else str(total) for total in totals)
+
+
+def query_has(
+    promtool: str,
+    directory: Path,
+    series: dict[str, str],
+    interval: int,
+    *checks: tuple[str, int, int],
+) -> None:
+    """Assert that each ``(query, minute, value)`` sums to its value, or to 0 if it is empty."""
+    test = {
+        "interval": f"{interval}s",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {
+                "expr": f"sum({query}) or vector(0)",
+                "eval_time": f"{minute}m",
+                "exp_samples": [{"labels": "{}", "value": value}],
+            }
+            for query, minute, value in checks
+        ],
+    }
+    tests = {"rule_files": ["rules.yaml"], "evaluation_interval": "30s", "tests": [test]}
+    (directory / "tests.yaml").write_text(yaml.safe_dump(tests), "utf-8")
+    run(promtool, directory, "test", "rules", "tests.yaml")
+
+
+def fired(minutes: int, alert: str = "OnenthServiceFailing") -> str:
+    """Return a query for how often an alert was firing lately, with two evaluations a minute."""
+    return (
+        f'count_over_time(ALERTS{{alertname="{alert}", alertstate="firing"}}[{minutes * 60 - 1}s])'
+    )
+
+
+def failing(node: str = "a", reason: str = "refused", *, is_named: bool = True) -> str:
+    name = f", {WEB}" if is_named else ""
+    return f'{FAILURES}{{job="onenth", instance="{node}", reason="{reason}"{name}}}'
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+@pytest.mark.parametrize(("interval", "period"), [(15, 2), (30, 45), (30, 61), (30, 90), (60, 60)])
+def test_a_client_that_keeps_failing_fires_the_alert_without_a_break(
+    promtool: str, directory: Path, interval: int, period: int, *, is_named: bool
+) -> None:
+    samples = counter(range(1, 1800, period), interval, is_named=is_named)
+    series = {failing(is_named=is_named): samples}
+    query_has(promtool, directory, series, interval, (fired(18), 30, 36))
+
+
+HARMLESS = {
+    "a Job waits three minutes": range(50, 230, 2),
+    "a check every two minutes": range(1, 1800, 120),
+    "three rollouts": [start + n for start in (50, 170, 290) for n in range(20)],
+}
+
+
+@pytest.mark.parametrize("interval", [15, 30, 60])
+@pytest.mark.parametrize("name", HARMLESS)
+def test_short_outages_and_stray_failures_fire_no_alert(
+    promtool: str, directory: Path, name: str, interval: int
+) -> None:
+    series = {
+        failing(is_named=is_named): counter(HARMLESS[name], interval, is_named=is_named)
+        for is_named in (True, False)
+    }
+    query_has(promtool, directory, series, interval, (fired(30), 30, 0))
+
+
+def test_the_alert_ends_with_the_outage_and_a_stray_failure_does_not_revive_it(
+    promtool: str, directory: Path
+) -> None:
+    series = {failing(): counter([*range(1, 900, 2), 1050], 30)}
+    query_has(promtool, directory, series, 30, (fired(1), 15, 2), (fired(13), 30, 0))
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_rare_failures_on_many_nodes_add_up_only_for_one_service(
+    promtool: str, directory: Path, *, is_named: bool
+) -> None:
+    series = {
+        failing(f"n{n}", is_named=is_named): counter(
+            range(1 + 30 * n, 1800, 300), 30, is_named=is_named
+        )
+        for n in range(10)
+    }
+    query_has(promtool, directory, series, 30, (fired(10), 30, 20 * is_named))
+
+
+def test_only_unintended_failures_fire_the_alert(promtool: str, directory: Path) -> None:
+    reasons = "no_endpoints", "no_local_endpoints", "refused", "unanswered", "recovered", "other"
+    series = {failing(reason=reason): "0+10x60" for reason in reasons}
+    query_has(promtool, directory, series, 30, (fired(1), 30, 4 * 2))
+
+
+def test_a_minute_of_slow_syncs_fires_no_alert(promtool: str, directory: Path) -> None:
+    (case,) = (case for case in CASES if case.alert == "OnenthProgrammingSlow")
+    series = {name: each.replace("0+6x60", "0 6 12 18x57") for name, each in case.series.items()}
+    query_has(promtool, directory, series, 60, (fired(30, case.alert), 30, 0))
+
+
+@pytest.mark.parametrize(
+    ("up", "failures", "shown"),
+    [
+        pytest.param("1x10", "_x4 40x6", [0, 40, 0], id="first burst"),
+        pytest.param("1x10", "7x3 47x6", [0, 40, 0], id="later burst"),
+        pytest.param("0x3 1x6", "_x4 40x6", [0, 0, 0], id="old failures after a gap in scrapes"),
+    ],
+)
+def test_the_dashboard_shows_each_burst_when_it_happens(
+    promtool: str, directory: Path, up: str, failures: str, shown: list[int]
+) -> None:
+    panels = json.loads((DEPLOY / "chart/files/dashboard.json").read_text("utf-8"))["panels"]
+    (panel,) = (panel for panel in panels if panel["title"] == "Failed connections")
+    query = panel["targets"][0]["expr"].replace("$__rate_interval", "4m").replace("$node", ".*")
+    series = {f"up{{{NODE}}}": up, failing(): failures}
+    # Prometheus 3 extrapolates a little further than Prometheus 2.
+    checks = [(f"floor({query} / 40) * 40", *each) for each in zip((3, 5, 10), shown, strict=True)]
+    query_has(promtool, directory, series, 60, *checks)
 
 
 def test_each_alert_has_a_test_case() -> None:
