@@ -41,9 +41,9 @@ class WatchClosedError(ApiError):
 
 
 class WatchInterruptedError(ApiError):
-    """A watch that was working has been cut short by ``cause``: it was closed, or lost."""
+    """A watch that was working has been cut short by ``cause``: closed, lost or silent."""
 
-    def __init__(self, cause: WatchClosedError | UnreachableError) -> None:
+    def __init__(self, cause: ApiError) -> None:
         super().__init__(str(cause))
         self.watch_end = cause.watch_end
 

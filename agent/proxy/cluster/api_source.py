@@ -8,20 +8,21 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   the only way to notice deletions that happened while no watch was open.
 - The first watch starts from the list's version, never an item's. Later watches resume from the
   last event or bookmark received.
-- Watches are short. The server ends each one after about 30 s, and the next starts at once on the
-  same connection. Silence for longer than that is therefore a failure. This is how we notice a dead
-  server behind a load balancer, which keeps answering TCP keepalives.
+- Watches are long, because an overloaded server turns down new ones but keeps serving open ones.
+  Its bookmarks, one a minute, are the heartbeat. Silence may mean a dead server behind a load
+  balancer, which keeps answering TCP keepalives, so we reconnect. It isn't a failure, though: a
+  server needn't send bookmarks, and kube-apiserver sends none until its cache has moved past the
+  watch's version. In a quiet cluster, the version check before the next watch makes it do so.
 - ``_Reflector._recover`` decides what follows any other end: resuming the watch, or a relist.
 - Restoring etcd from a backup can move the server's version back behind the last one we saw. The
   server would still accept our watch, but send nothing. So before resuming after a failure or an
   interruption, we check that the server's version hasn't gone backward.
 - The version check misses a restore if new writes have already made the server's version catch up.
-  To cover that case, every lost connection also leads to a relist. After a long outage, we relist
-  at once. After a short one, we resume the watch and relist at a random time minutes later, so that
-  the nodes don't all relist together when a load balancer resets their connections. A restore
-  still goes unnoticed if a proxy hides the outage, so that no watch ends abnormally.
+  A restore takes the server down, so a failure to reconnect also leads to a relist: at once after a
+  long outage, and at a random time minutes later after a short one. Such a restore still goes
+  unnoticed if a proxy hides the outage.
 - An overloaded server may reject lists and still admit watches. As long as we have a version to
-  watch from, a throttled version check or relist is put off until the next watch has ended.
+  watch from, a throttled version check or relist is put off.
 
 ServiceCIDRs can be watched too. If the first list of them is forbidden or unsupported, an empty
 list is delivered, so that the consumer doesn't wait for it.
@@ -44,6 +45,7 @@ import msgspec
 from agent import logs, monotonic
 from agent.backoff import backoff_delay
 from agent.proxy.cluster.api_errors import (
+    ReadTimeoutError,
     StatusError,
     UnreachableError,
     VersionAheadError,
@@ -71,10 +73,11 @@ if TYPE_CHECKING:
 log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
-#: Each watch lasts for a random share of the read timeout in this range, so that nodes don't all
-#: renew their watches together. That is 25 to 35 s by default.
-_WATCH_SHARE = (0.625, 0.875)
-#: The server takes a watch's duration in whole seconds, so a shorter timeout would expire first.
+#: Nodes lose their watches together, so they spread their reconnections over a few seconds. These
+#: are the upper bounds, as multiples of the read timeout and of the first backoff delay.
+_SILENCE_SPREAD = 1.06
+_PAUSE_SPREAD = 5
+#: A watch must outlast ``MIN_WATCH_SECONDS``, or its silence would count as a failure.
 _MIN_READ_TIMEOUT = 2.0
 #: A list gets this multiple of the read timeout, as a busy server can take a minute to respond.
 _LIST_TIMEOUT_FACTOR = 2.25
@@ -101,11 +104,14 @@ class WatchSettings(msgspec.Struct, frozen=True):
     """Timeouts and delays, in seconds."""
 
     connect_timeout: float = 10.0
-    #: Maximum time without any data on a watch, which also determines how long watches last.
-    read_timeout: float = 40.0
+    #: Maximum time without any data on a watch. Bookmarks are up to 62 s apart.
+    read_timeout: float = 65.0
+    #: The server is asked to end each watch after a random time in this range.
+    watch_min: float = 1800.0
+    watch_max: float = 2700.0
     #: A watch that ends sooner than this without delivering anything is treated as a failure.
     min_watch_seconds: float = MIN_WATCH_SECONDS
-    #: After a lost connection, a relist follows at a random time in this range.
+    #: After a short outage or a throttled relist, a relist follows at a random time in this range.
     relist_min: float = 300.0
     relist_max: float = 600.0
     #: Lower and upper bounds of the exponential backoff after a failure.
@@ -271,6 +277,9 @@ class _Reflector:
             if error.status not in _OVERLOADED:
                 raise
             self._throttled_until = time.monotonic() + error.retry_after
+            if self._is_listing:
+                self._relist_at = math.inf
+                self._schedule_relist()
             self._observer.list_failed(self.kind)
             self._log.warning("list throttled, watching without it", error=str(error))
 
@@ -280,13 +289,14 @@ class _Reflector:
         match error:
             case WatchInterruptedError():
                 # Not a failure: load balancers routinely close working connections.
-                self._schedule_relist()
                 self._pause(event, error)
                 return
             case StatusError(status=HTTPStatus.TOO_MANY_REQUESTS):
                 pass  # resume, because a relist would add to the server's load
             case ApiError(is_resumable=True) if self._backoff.failures < _LONG_OUTAGE_FAILURES:
-                self._schedule_relist()  # only the connection failed, so resume for now
+                # Only the connection failed, so resume. It takes two in a row to suggest an outage.
+                if self._is_resuming:
+                    self._schedule_relist()
             case ApiError(watch_end=WatchEndReason.EXPIRED) if self._is_resuming:
                 # A restarted server rejects old versions. It is back, so relist promptly.
                 self._backoff.reset()
@@ -336,23 +346,26 @@ class _Reflector:
         """Open a watch, and deliver its events until the server ends it at the requested time.
 
         Raises:
-            WatchInterruptedError: The watch was working, but it was closed or lost before its time.
+            WatchInterruptedError: The watch was working, but was closed, was lost or went silent.
             ApiError: It ended in any other way.
         """
-        share = self._source.rng.uniform(*_WATCH_SHARE)
-        seconds = max(int(share * self._settings.read_timeout), 1)
         requested_at = time.monotonic()
+        rng, settings = self._source.rng, self._settings
+        until_relist = max(self._relist_at, self._throttled_until) - requested_at
+        duration = min(rng.uniform(settings.watch_min, settings.watch_max), until_relist)
+        seconds = math.ceil(max(duration, 1))
+        connect_timeout, read_timeout = self._timeouts
         # A watch counts as working once it has delivered something, or has stayed open for a while.
         works_from = math.inf
         try:
             with self._source.client.watch(
                 self.kind,
-                self._timeouts,
+                (connect_timeout, read_timeout * rng.uniform(1, _SILENCE_SPREAD)),
                 resource_version=self._version,
                 timeout_seconds=seconds,
                 **self._selector,
             ) as response:
-                works_from = time.monotonic() + self._settings.min_watch_seconds
+                works_from = time.monotonic() + settings.min_watch_seconds
                 self._observer.contact(self.kind)
                 self._observer.watch_started(self.kind)
                 for line in split_lines(_chunks(response)):
@@ -360,7 +373,7 @@ class _Reflector:
                         return
                     self._deliver(line)
                     works_from = -math.inf
-        except UnreachableError as error:
+        except (UnreachableError, ReadTimeoutError) as error:
             if time.monotonic() >= works_from:
                 raise WatchInterruptedError(error) from error
             raise
@@ -402,8 +415,9 @@ class _Reflector:
     def _pause(self, event: str, error: ApiError) -> None:
         """Log an interruption, and sleep briefly so that the nodes don't reconnect together."""
         self._log.info(event, error=str(error), relist=False)
-        first = self._settings.backoff_first
-        self._source.stopping.wait(self._source.rng.uniform(first, 2 * first))
+        if error.watch_end is not WatchEndReason.TIMEOUT:  # the timeout was random already
+            first = self._settings.backoff_first
+            self._source.stopping.wait(self._source.rng.uniform(first, _PAUSE_SPREAD * first))
 
     def _back_off(self, event: str, error: ApiError) -> None:
         """Report a failure, and sleep for the backoff delay plus any Retry-After."""

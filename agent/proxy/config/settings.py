@@ -241,9 +241,8 @@ class Config:
     api_read_timeout: float = setting(
         "--api-read-timeout",
         "Reconnect if a watch gets no data for this long (at least 2s), or a list for 2.25 times "
-        "as long. Watches are renewed after about three quarters of this time, so raising it "
-        "reduces the request rate.",
-        "40s",
+        "as long. An idle watch gets data once a minute, so less than that adds requests.",
+        "65s",
         POSITIVE_DURATION,
     )
     manifests: tuple[str, ...] = setting(

@@ -239,7 +239,7 @@ def test_bookmark_advances_the_version_past_filtered_objects(
     times out.
     """
     with mock.patch.object(client, "watch", wraps=client.watch) as spy:
-        sink = start(read_timeout=6.5)
+        sink = start(watch_min=5.0, watch_max=5.0)
 
         def versions() -> set[str]:
             watches = (call for call in spy.call_args_list if call.args[0] is Kind.SERVICE)
@@ -262,7 +262,7 @@ def test_watch_from_a_future_version_delivers_nothing(client: Client) -> None:
 def test_watch_that_ends_normally_causes_no_list_request_and_no_log_line(
     client: Client, start: Start, observer: RecordingObserver, logs: list[Any]
 ) -> None:
-    start(read_timeout=3.0)
+    start(watch_min=2.0, watch_max=2.0)
     logs.clear()
     with mock.patch.object(client, "list", wraps=client.list) as spy:
         until(lambda: len(observer.ends()) >= 2)

@@ -99,14 +99,14 @@ def test_changes_to_other_nodes_are_not_watched(server: FakeAPIServer, source: S
 def test_a_watch_asks_for_bookmarks_and_a_random_timeout(
     server: FakeAPIServer, source: Start
 ) -> None:
-    """``timeoutSeconds`` is chosen at random between 25 and 35 seconds."""
+    """``timeoutSeconds`` is chosen at random between 30 and 45 minutes."""
     _, sink = source()
     _wait_for_watch(server, sink)
 
     query = server.seen("watch", "services")[0].query
     assert query["allowWatchBookmarks"] == "true"
     # In tests, the random generator always returns the maximum.
-    assert query["timeoutSeconds"] == "35"
+    assert query["timeoutSeconds"] == "2700"
 
 
 def test_a_broken_watch_resumes_from_the_last_event(
@@ -133,7 +133,7 @@ def test_a_broken_watch_resumes_from_the_last_event(
 def test_stalled_watch_is_reopened_after_the_read_timeout(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
-    """If no event or bookmark arrives, the agent reports a failure and resumes the watch."""
+    """If no event or bookmark arrives, the agent reconnects, and reports it if that fails."""
     _, sink = source(read_timeout=2.0)
     _wait_for_watch(server, sink)
     server.put(service("before", "10.96.0.1"))
@@ -146,6 +146,33 @@ def test_stalled_watch_is_reopened_after_the_read_timeout(
 
     sink.wait(lambda: sink.names() == {"before", "meanwhile"})
     assert sink.lists() == 1
+
+
+def test_bookmarks_keep_a_watch_open_beyond_the_read_timeout(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
+) -> None:
+    _, sink = source(read_timeout=2.0)
+    sink.wait(lambda: len(observer.started) == 3)
+    server.put(named_node("elsewhere", "192.0.2.77"))  # bookmarks need a newer resourceVersion
+    started = time.monotonic()
+    sink.wait(lambda: min(observer.contacts.values()) > started + 3)
+
+    assert observer.ended == []
+
+
+def test_server_without_bookmarks_causes_no_relist_warning_or_failure(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver, logs: list[Any]
+) -> None:
+    """The alert reads the failures, and the time of the last contact, which each watch renews."""
+    server.bookmark_seconds = 3600
+    _, sink = source(read_timeout=2.0, min_watch_seconds=1.0, relist_min=0.0, relist_max=0.0)
+    listed_at = time.monotonic()
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 3)
+
+    assert observer.ends() == [WatchEndReason.TIMEOUT] * 2
+    assert (sink.lists(), observer.errors) == (1, [])
+    assert observer.contacts[Kind.SERVICE] > listed_at + 2
+    assert {entry["log_level"] for entry in logs} == {"info"}
 
 
 def test_bookmarks_count_as_contact_with_the_server(
@@ -320,7 +347,7 @@ def test_backoff_is_reset_by_time_even_if_no_watch_lasts_long(
     """
     server.fail(Fault(status=500), verb="watch", plural="services", times=5)
     _, sink = source(backoff_first=0.05, backoff_cap=30.0, backoff_reset=1.0)
-    for watches in range(1, 12):  # each interruption is followed by a pause of 0.1 s
+    for watches in range(1, 12):  # each interruption is followed by a pause of 0.25 s
         sink.wait(lambda n=watches: observer.started.count(Kind.SERVICE) == n)  # type: ignore[misc]
         if watches == 11:
             server.fail(Fault(status=500), verb="watch", plural="services")
@@ -378,12 +405,11 @@ def test_redundant_events_are_harmless(server: FakeAPIServer, source: Start) -> 
     assert sink.names() == {"s"}
 
 
-@pytest.mark.parametrize("read_timeout", [0.5, 2.0])
 def test_watch_that_ends_normally_is_renewed_without_reconnecting(
-    server: FakeAPIServer, source: Start, observer: RecordingObserver, read_timeout: float
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
     """When ``timeoutSeconds`` elapses, the next watch starts without a backoff."""
-    _, sink = source(read_timeout=read_timeout, backoff_first=2 * DEADLINE)
+    _, sink = source(watch_min=1.0, watch_max=1.0, backoff_first=2 * DEADLINE)
     sink.wait(lambda: len(observer.ends()) >= 2)
 
     watches = server.seen("watch")
@@ -425,7 +451,7 @@ def test_watch_resumes_without_relisting_after_a_connection_reset(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
     """With TLS, a TCP RST shows as EOF or as a reset, depending on the build of Python."""
-    _, sink = source()
+    _, sink = source(relist_min=0.0, relist_max=0.0)
     sink.wait(lambda: Kind.SERVICE in observer.started)
     server.cut(reset=True)
     server.put(service("s", "10.96.0.1"))
@@ -451,25 +477,38 @@ def test_unanswered_watch_requests_cause_no_immediate_relist(
     assert len(observer.errors) >= 2
 
 
-def test_connection_reset_causes_one_delayed_relist(
+def test_one_dropped_watch_request_causes_no_relist(server: FakeAPIServer, source: Start) -> None:
+    """A load balancer may reset a connection just as it is reused for the next watch."""
+    server.fail(Fault(cut=True), verb="watch", plural="services")
+    _, sink = source(relist_min=0.0, relist_max=0.0)
+    _wait_for_watch(server, sink)
+
+    assert sink.lists() == 1
+
+
+def _interrupt_with_short_outage(server: FakeAPIServer) -> None:
+    """Drop the watches, and then the first attempt to watch Services again."""
+    server.fail(Fault(cut=True), verb="watch", plural="services")
+    server.cut()
+
+
+def test_short_outage_causes_one_delayed_relist(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
-    """The agent relists in case etcd was restored from a backup while the connection was down.
+    """The agent relists in case etcd was restored from a backup while the server was down.
 
     A resumed watch wouldn't report the objects that the restore rolled back. The relist is delayed
     by a random time between ``relist_min`` and ``relist_max``, so that the nodes don't all relist
     together. In this test, the delay is always 1 s.
     """
-    _, sink = source(relist_min=0.5, relist_max=1.0, read_timeout=2.0)
+    _, sink = source(relist_min=0.5, relist_max=1.0)
     sink.wait(lambda: Kind.SERVICE in observer.started)
-    reset_at = time.monotonic()
-    server.cut(reset=True)
-    sink.wait(lambda: sink.lists() == 2)
-    listed_at = time.monotonic()
-    watches = observer.started.count(Kind.SERVICE)
-    sink.wait(lambda: observer.started.count(Kind.SERVICE) >= watches + 2)
+    _interrupt_with_short_outage(server)
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 3)
 
-    assert listed_at - reset_at >= 1.0
+    # The resumed watch ends in time for the relist, and the one after it is long again.
+    timeouts = [request.query["timeoutSeconds"] for request in server.seen("watch", "services")]
+    assert timeouts[-2:] == ["1", "2700"]
     assert sink.lists() == 2
 
 
@@ -530,7 +569,7 @@ def test_a_throttled_list_does_not_keep_a_watch_from_resuming(
     _, sink = source(relist_min=relist_delay, relist_max=relist_delay)
     _wait_for_watch(server, sink)
     _throttle_lists(server, status)
-    server.cut()
+    _interrupt_with_short_outage(server)
     server.put(service("s", "10.96.0.1"))
 
     sink.wait(lambda: sink.names() == {"s"})
@@ -552,18 +591,33 @@ def test_a_throttled_list_does_not_keep_a_watch_from_resuming_after_a_long_outag
 
 
 def test_a_throttled_relist_is_made_up_for(server: FakeAPIServer, source: Start) -> None:
-    _, sink = source(relist_min=0.0, relist_max=0.0, read_timeout=2.0)
+    _, sink = source(relist_min=0.0, relist_max=0.0)
     _wait_for_watch(server, sink)
-    server.fail(Fault(status=429), verb="list", plural="services")
-    server.cut()
+    # The first is the version check.
+    server.fail(Fault(status=429), verb="list", plural="services", times=2)
+    _interrupt_with_short_outage(server)
 
     sink.wait(lambda: sink.lists() == 2)
+
+
+def test_a_throttled_relist_does_not_cut_the_next_watch_short(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
+) -> None:
+    """An overloaded server may not admit another watch, so this one must last for minutes."""
+    _, sink = source()
+    sink.wait(lambda: Kind.SERVICE in observer.started)
+    _throttle_lists(server)
+    server.fail(Fault(status=500), verb="watch", plural="services")
+    server.cut()
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 2)
+
+    assert 300 <= int(server.seen("watch", "services")[-1].query["timeoutSeconds"]) <= 600
 
 
 def test_no_list_is_sent_before_the_retry_after_delay(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
-    _, sink = source(read_timeout=2.0)
+    _, sink = source(watch_min=1.0, watch_max=1.0)
     _wait_for_watch(server, sink)
     _throttle_lists(server, retry_after="300")
     server.cut()
