@@ -1,8 +1,8 @@
-"""Keep external IPs and load balancer IPs away from the ports that the cluster depends on.
+"""Keep Services away from the ports that the cluster depends on.
 
-These are the kubelet's and the agent's ports on this node's IPs, and the address at which the agent
-reaches the API server. A Service loses only that IP on that TCP port. Load balancer IPs are treated
-like external IPs, because k3s gives every LoadBalancer Service the nodes' own addresses.
+These are the kubelet's and the agent's ports on this node's IPs, and the API server's. A Service
+loses only that IP on that TCP port, or that node port. Load balancer IPs are treated like external
+IPs, because k3s gives every LoadBalancer Service the nodes' own addresses.
 
 Some clusters reach the API server *through* a Service, and would be cut off without its rules. Such
 a Service keeps the address; see ``ProtectedPorts._fronts_api_server``.
@@ -18,7 +18,9 @@ from agent.proxy.state.external_addresses import (
     LOAD_BALANCER_IP,
     IgnoredAddress,
     Message,
+    Unserved,
 )
+from agent.proxy.state.node import NODE_PORTS
 from agent.proxy.state.services import HOST_PORT_COVERED, make_problems
 
 if TYPE_CHECKING:
@@ -34,6 +36,7 @@ KUBERNETES_SERVICE = Key("default", "kubernetes")
 #: A Service may take this host port, with a warning. A Git server needs it, and the cluster works
 #: without sshd.
 SSH_PORT = 22
+_HTTPS_PORT = 443
 
 
 class ProtectedPorts:
@@ -66,10 +69,11 @@ class ProtectedPorts:
 
     def may_affect(self, ports: Iterable[ServicePort]) -> bool:
         """Return whether ``apply`` could ever adjust or report these ports."""
+        needed = {*self._host_ports, *self._api_ports, *(port for _, port in self._api_endpoints)}
         return any(
-            self._is_needed(port.port)
+            not needed.isdisjoint((port.node_port, port.health_check_node_port))
+            or (port.port in needed and (port.external_ips or port.load_balancer_ips))
             for port in ports
-            if port.external_ips or port.load_balancer_ips
         )
 
     def apply(
@@ -90,7 +94,7 @@ class ProtectedPorts:
                 if port.port in self._host_ports and port.port != SSH_PORT:
                     port = self._spare_node(port, at_host)
                 at_host.extend(self._host_port_warnings(port))
-            return port
+            return self._spare_node_ports(port, slices, at_host)
 
         adjusted = {family: tuple(map(adjust, ports[family])) for family in ports}
         return adjusted, (
@@ -112,6 +116,40 @@ class ProtectedPorts:
         port = _without_ips(port, self.host_ips, reason, messages)
         may_become_local = port.external_ips or (lists_nodes and port.load_balancer_ips)
         return replace(port, spares_node=bool(may_become_local))
+
+    def _spare_node_ports(
+        self, port: ServicePort, slices: Collection[SliceState], messages: list[Message]
+    ) -> ServicePort:
+        """Take the node ports from a port if the cluster needs them, as a wide range allows."""
+
+        def remaining(what: str, number: int) -> int:
+            if number and number in self._host_ports - {SSH_PORT}:
+                owner = "the kubelet or to onenth"
+            elif self._is_api_port_on_node(number) and not self._leads_to_api_server(port, slices):
+                owner = "the API server"
+            else:
+                return number
+            subject = f"{what} {number}"
+            text = f"{subject} is ignored: that port belongs to {owner}; choose another"
+            messages.append(Unserved(subject, text))
+            return 0
+
+        if port.protocol == "tcp":
+            port = replace(port, node_port=remaining("node port", port.node_port))
+        health_check = remaining("health check node port", port.health_check_node_port)
+        return replace(port, health_check_node_port=health_check)
+
+    def _is_api_port_on_node(self, number: int) -> bool:
+        # In the default range, the agent's URL is most likely some cluster's node port itself.
+        addresses = self._api_endpoints | (
+            set() if number in NODE_PORTS else self._policy.api_server
+        )
+        ips = {ip for ip, port in addresses if port == number}
+        # The API server's address can move to this node at any time, as with kube-vip. But ordinary
+        # Services need these numbers, and a hosted control plane often has them too.
+        if number == _HTTPS_PORT or number in NODE_PORTS:
+            ips &= self.host_ips
+        return bool(ips)
 
     def _host_port_warnings(self, port: ServicePort) -> Iterator[str]:
         if port.port in self._host_ports:
@@ -149,7 +187,9 @@ class ProtectedPorts:
             and not has_node_ip
         ):
             return True
+        return self._leads_to_api_server(port, slices)
 
+    def _leads_to_api_server(self, port: ServicePort, slices: Collection[SliceState]) -> bool:
         return any(
             (endpoint.ip, number) in self._api_endpoints
             for state in slices

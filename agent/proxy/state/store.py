@@ -185,7 +185,7 @@ class Store:
         self._algorithms = algorithms
         self._claims = AddressClaims()
         self._protected = ProtectedPorts(policy)
-        #: The Services with external or load balancer IPs, before ``_protected`` adjusted them.
+        #: The Services with node ports or external addresses, before ``_protected`` adjusted them.
         self._parsed: dict[Key, _ParsedService] = {}
         #: The Services that ``_protected`` may adjust.
         self._guarded: set[Key] = set()
@@ -272,7 +272,10 @@ class Store:
         parsed = _ParsedService(ports, problems, created, reserved)
         self._get_or_create_record(key).uid = service.metadata.uid or ""
         self._parsed.pop(key, None)
-        if any(p.external_ips or p.load_balancer_ips for p in itertools.chain(*ports.values())):
+        if any(
+            port.externally_accessible or port.health_check_node_port
+            for port in itertools.chain(*ports.values())
+        ):
             self._parsed[key] = parsed
         if self._protected.may_affect(itertools.chain(*ports.values())):
             self._guarded.add(key)
@@ -314,10 +317,14 @@ class Store:
         """Protect the kubelet's current port on this node's IPs, like those in the policy."""
         if not self._protected.set_kubelet_port(number):
             return StoreChange()
+        return self._guard_again(self._extend_guarded())
+
+    def _extend_guarded(self) -> set[Key]:
+        """Add the Services that a newly protected port concerns to ``_guarded``, and return it."""
         for key, parsed in self._parsed.items():
             if self._protected.may_affect(itertools.chain(*parsed.ports.values())):
                 self._guarded.add(key)
-        return self._guard_again(self._guarded)
+        return self._guarded
 
     def _guard(self, key: Key) -> _ParsedService:
         """Return a Service in ``_guarded`` without the addresses that it may not have."""
@@ -426,7 +433,7 @@ class Store:
         services: Iterable[Key] = [service] if service in self._guarded else []
         if service == KUBERNETES_SERVICE and state:
             self._protected.add_api_endpoints(state)
-            services = self._guarded
+            services = self._extend_guarded()
         if not services:
             return frozenset()
         change = self._guard_again(services)

@@ -162,6 +162,20 @@ def test_the_kubelet_keeps_the_port_that_its_node_object_names(cluster: SmallClu
         until(lambda: outcome(cluster, ip, number) == "refused")
 
 
+def test_a_node_port_leaves_the_kubelets_port_alone(cluster: SmallCluster) -> None:
+    node, address = cluster.testbed.node, (NODE_IPS[0], KUBELET_PORT)
+    with (
+        cluster.putting(*web(cluster, ports=[port(node_port=KUBELET_PORT)])),
+        node.call(socket.create_server, ("", KUBELET_PORT)) as kubelet,
+        cluster.testbed.client.call(socket.create_connection, address, 30) as client,
+    ):
+        kubelet.settimeout(30)
+        accepted, peer = kubelet.accept()
+        accepted.close()
+
+        assert peer == client.getsockname()
+
+
 def test_the_audit_recognizes_the_rules_that_protect_the_node(cluster: SmallCluster) -> None:
     ports = [port(KUBELET_PORT, name="a"), port(name="b")]
     ingress = [NODE_IPS[0], *BALANCER_IPS]

@@ -172,3 +172,58 @@ def test_a_load_balancer_with_node_addresses_is_guarded_even_in_default(
     store.set_host_ips([NODE_IP])
 
     assert (api_ip, 6443) not in served(store, "default")
+
+
+def node_port_served(store: Store, number: int, protocol: str = "TCP") -> bool:
+    ports = [{"name": "api", "port": 80, "protocol": protocol, "nodePort": number}]
+    store.put_service(service(type="NodePort", ports=ports))
+    return ports_of(store, "shop", "web")[0].node_port == number
+
+
+@pytest.mark.parametrize(
+    ("number", "protocol", "expected"),
+    [(10250, "TCP", False), (6443, "TCP", False), (10250, "UDP", True), (22, "TCP", True)],
+)
+def test_a_node_port_is_served_unless_the_cluster_needs_it(number, protocol, expected):
+    assert node_port_served(new_store(), number, protocol) is expected
+
+
+@pytest.mark.parametrize("number", [443, 30443])
+@pytest.mark.parametrize(("server_ip", "expected"), [(SERVER_IP, True), (NODE_IP, False)])
+def test_a_common_port_is_only_kept_where_an_api_server_listens(number, server_ip, expected):
+    store = Store(NODE, AddressPolicy(api_server=frozenset({(VIP, number)})))
+    store.set_host_ips([NODE_IP])
+    ports = [{"name": "https", "port": number}]
+    store.put_slice(
+        endpoint_slice(server_ip, service="kubernetes", namespace="default", ports=ports)
+    )
+
+    assert node_port_served(store, number) is expected
+
+
+def test_a_node_port_gives_way_to_api_servers_that_are_learned_later():
+    store = Store(NODE, AddressPolicy(api_server=frozenset({(VIP, 443)})))
+    assert node_port_served(store, 6443)
+
+    store.put_slice(api_slice(SERVER_IP))
+
+    assert ports_of(store, "shop", "web")[0].node_port == 0
+
+
+@pytest.mark.parametrize(("number", "expected"), [(6443, True), (10250, False)])
+def test_a_service_in_front_of_the_api_server_may_only_have_that_node_port(number, expected):
+    store = new_store()
+    store.put_slice(api_slice(SERVER_IP))
+    store.put_slice(api_slice(SERVER_IP, name="web", namespace="shop"))
+
+    assert node_port_served(store, number) is expected
+
+
+def test_a_health_check_node_port_leaves_the_kubelets_port_alone():
+    store = new_store()
+    web = service(type="LoadBalancer", externalTrafficPolicy="Local", healthCheckNodePort=10250)
+
+    (problem,) = store.put_service(web).all_problems()
+
+    assert problem.refusal.subject == "health check node port 10250"
+    assert ports_of(store, "shop", "web")[0].health_check_node_port == 0
