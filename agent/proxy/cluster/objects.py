@@ -25,6 +25,7 @@ LABEL_HEADLESS = "service.kubernetes.io/headless"
 LABEL_ZONE = "topology.kubernetes.io/zone"
 ANNOTATION_TRIGGER_TIME = "endpoints.kubernetes.io/last-change-trigger-time"
 ANNOTATION_SOURCE_RANGES = "service.beta.kubernetes.io/load-balancer-source-ranges"
+ANNOTATION_AZURE_TAGS = "service.beta.kubernetes.io/azure-allowed-service-tags"
 ANNOTATION_PREFIX = "onenth.dev/"
 ANNOTATION_ALGORITHM = f"{ANNOTATION_PREFIX}algorithm"
 ANNOTATION_FAILOVER = f"{ANNOTATION_PREFIX}failover"
@@ -36,6 +37,7 @@ _USED_KEY_PREFIXES = (
     LABEL_ZONE,
     ANNOTATION_TRIGGER_TIME,
     ANNOTATION_SOURCE_RANGES,
+    ANNOTATION_AZURE_TAGS,
     ANNOTATION_PREFIX,
 )
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
-from agent.proxy.cluster.objects import ANNOTATION_SOURCE_RANGES
+from agent.proxy.cluster.objects import ANNOTATION_AZURE_TAGS, ANNOTATION_SOURCE_RANGES
 from agent.proxy.state.limits import MAX_ADDRESSES, MAX_PORTS, MAX_SOURCE_RANGES
 
 if TYPE_CHECKING:
@@ -141,7 +141,11 @@ def source_ranges_of(service: Service) -> tuple[Sequence[str], str]:
     """Return a Service's unparsed source ranges, and what messages call their origin."""
     if ranges := service.spec.load_balancer_source_ranges:
         return ranges, "loadBalancerSourceRanges"
-    text = (service.metadata.annotations or {}).get(ANNOTATION_SOURCE_RANGES, "").strip()
+    annotations = service.metadata.annotations or {}
+    text = annotations.get(ANNOTATION_SOURCE_RANGES, "").strip()
+    # Azure's firewall also admits the clients of these tags, whose addresses a node can't know.
+    if annotations.get(ANNOTATION_AZURE_TAGS, "").strip(", \t\n"):
+        text = ""
     return text.split(",") if text else (), "the load-balancer-source-ranges annotation"
 
 

@@ -62,10 +62,11 @@ def test_an_ip_family_without_a_usable_range_denies_everyone(
     assert [ports[family][0].load_balancer_ips for family in Family] == [(IP,), (IPV6,)]
 
 
-def annotated(text, **spec):
+def annotated(text, tags="", **spec):
     obj = objects.service("web", "10.96.0.1", type="LoadBalancer", ingress=[IP], **spec)
     obj["metadata"]["annotations"] = {
-        "service.beta.kubernetes.io/load-balancer-source-ranges": text
+        "service.beta.kubernetes.io/load-balancer-source-ranges": text,
+        "service.beta.kubernetes.io/azure-allowed-service-tags": tags,
     }
     return decode(Kind.SERVICE, obj)
 
@@ -84,6 +85,17 @@ def annotated(text, **spec):
 )
 def test_the_annotation_restricts_clients_like_the_field(text, allowed):
     assert service_ports(annotated(text))[0][V4][0].source_ranges == allowed
+
+
+@pytest.mark.parametrize(("tags", "allowed"), [("AzureFrontDoor.Backend", ()), (" ,", (RANGE,))])
+def test_the_annotation_is_left_to_azure_if_service_tags_widen_it(tags, allowed):
+    assert service_ports(annotated(RANGE, tags))[0][V4][0].source_ranges == allowed
+
+
+def test_service_tags_do_not_lift_the_field():
+    obj = annotated("", "AzureFrontDoor.Backend", loadBalancerSourceRanges=[RANGE])
+
+    assert service_ports(obj)[0][V4][0].source_ranges == (RANGE,)
 
 
 def test_the_field_overrides_the_annotation():
