@@ -1,4 +1,4 @@
-"""Work out the defaults of the two settings that expose a node.
+"""Work out the defaults of the settings that expose a node.
 
 External IPs let any namespace intercept any address (CVE-2020-8554), and node ports on 127.0.0.1
 need the ``route_localnet`` sysctl (CVE-2020-8558). Both are off unless the user asks for them. A
@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.addresses import Family
+from agent.addresses import WILDCARDS, Family, is_loopback, parse_cidr
 from agent.proxy.config.click_options import SETTINGS
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
 from agent.proxy.config.settings import IPVS, NONE
 from agent.proxy.state.node import (
     ALL,
     LOCALHOST,
+    PRIMARY,
     NodeSettings,
     is_explicit_loopback,
     needs_route_localnet,
@@ -73,6 +74,27 @@ def apply_external_ip_defaults(
         values[_EXTERNAL_IPS] = (ALL,) if is_allowed else (NONE,)
         sources[_EXTERNAL_IPS] = source
     return ignored
+
+
+def open_unlisted_families(
+    file: FileContent, values: dict[str, Any], sources: dict[str, Source]
+) -> None:
+    """Spell out the addresses that a kube-proxy file's ``nodePortAddresses`` leaves open.
+
+    kube-proxy doesn't restrict an IP family without a CIDR, nor that of a loopback ``bindAddress``.
+    """
+    listed = values[_ADDRESSES]
+    if not file.is_kube_proxy or sources[_ADDRESSES] != "file" or not listed:
+        return
+    restricted = {parsed[0] for parsed in map(parse_cidr, listed) if parsed}
+    if not {PRIMARY, LOCALHOST, ALL}.isdisjoint(listed):
+        restricted = set(Family)
+    if listed == (PRIMARY,) and is_loopback(values["bindAddress"]):
+        restricted.remove(Family.of(values["bindAddress"]))
+    families = values["ipFamilies"] or Family
+    values[_ADDRESSES] += tuple(
+        f"{WILDCARDS[each]}/0" for each in families if each not in restricted
+    )
 
 
 def apply_localhost_default(

@@ -36,7 +36,11 @@ from agent.proxy.config.click_options import (
     variable_suggestion,
 )
 from agent.proxy.config.config_file import ONENTH, FileContent, read_file
-from agent.proxy.config.exposure import apply_external_ip_defaults, apply_localhost_default
+from agent.proxy.config.exposure import (
+    apply_external_ip_defaults,
+    apply_localhost_default,
+    open_unlisted_families,
+)
 from agent.proxy.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
 from agent.proxy.config.settings import IPVS, MODE_ALGORITHMS
 from agent.proxy.config.unused_settings import unused_settings
@@ -250,6 +254,7 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
     else:
         ignored += [f"{value}: only used in ipvs mode" for value in ipvs_values.values()]
 
+    open_unlisted_families(file, values, sources)
     ignored += apply_localhost_default(file, values, sources, is_ipvs=is_ipvs)
 
     has_fallback = is_ipvs and ipvs_replacement != FALLBACK_MODE

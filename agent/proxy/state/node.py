@@ -155,9 +155,9 @@ def node_config(
 
     The node's primary IP is the first one of that family in the settings, or else in ``info``.
     """
-    ip = next(iter(_parse_for_family(family, (*settings.ips, *info.ips), parse_ip)), "")
+    node_ips = _parse_for_family(family, (*settings.ips, *info.ips), parse_ip)
     detect, value = _local_traffic_detector(family, settings, info)
-    ranges = _node_port_ranges(family, settings, ip)
+    ranges = _node_port_ranges(family, settings, node_ips)
     ips = _interface_ips(family, facts)
     localhost = facts.localnet and needs_route_localnet(family, settings)
     networks = networks_in_use(settings, info, facts)
@@ -172,7 +172,7 @@ def node_config(
     return NodeConfig(
         family=family,
         name=settings.name,
-        ip=ip,
+        ip=next(iter(node_ips), ""),
         zone=info.zone,
         masquerade_bit=settings.masquerade_bit,
         masquerade_all=settings.masquerade_all,
@@ -231,12 +231,11 @@ def needs_route_localnet(family: Family, settings: NodeSettings) -> bool:
     """Return whether node ports should be served on 127.0.0.1, which needs ``route_localnet``.
 
     The ``localhost_node_ports`` setting must be on, and ``nodePortAddresses`` must allow at least
-    part of 127.0.0.0/8. The keyword ``primary`` is assumed not to be a loopback address. The result
-    is always False for IPv6, because ::1 can't be routed.
+    part of 127.0.0.0/8. The result is always False for IPv6, because ::1 can't be routed.
     """
     if family is not Family.V4 or not settings.localhost_node_ports:
         return False
-    ranges = _node_port_ranges(family, settings, "")
+    ranges = _node_port_ranges(family, settings, ())
     networks = map(ipaddress.ip_network, ranges or ())
     return ranges is None or any(network.overlaps(_LOOPBACK) for network in networks)
 
@@ -268,19 +267,20 @@ def _local_traffic_detector(
     return None, ""
 
 
-def _node_port_ranges(family: Family, settings: NodeSettings, ip: str) -> tuple[str, ...] | None:
+def _node_port_ranges(
+    family: Family, settings: NodeSettings, node_ips: Iterable[str]
+) -> tuple[str, ...] | None:
     """Resolve ``nodePortAddresses`` to one IP family's CIDRs, or None if it allows every IP.
 
-    The keyword ``primary`` stands for ``ip``, the node's primary IP, and matches nothing if ``ip``
-    is empty. As in kube-proxy, the keyword is ignored if ``ip`` is a loopback address, and every IP
-    is allowed if the setting lists neither that keyword nor a CIDR of this family.
+    The keyword ``primary`` stands for the first of ``node_ips`` that isn't a loopback address.
     """
     cidrs = _parse_for_family(family, _expand_keywords(settings.node_port_addresses), parse_cidr)
-    if not all(map(prefix_length, cidrs)):
+    if not settings.node_port_addresses or not all(map(prefix_length, cidrs)):
         return None
-    if PRIMARY not in settings.node_port_addresses or is_loopback(ip):
-        return tuple(cidrs) or None
-    return (f"{ip}/{family.host_bits}", *cidrs) if ip else tuple(cidrs)
+    if PRIMARY not in settings.node_port_addresses:
+        return tuple(cidrs)
+    hosts = [f"{ip}/{family.host_bits}" for ip in node_ips if not is_loopback(ip)]
+    return (*hosts[:1], *cidrs)
 
 
 def is_explicit_loopback(node_port_addresses: Iterable[str]) -> bool:

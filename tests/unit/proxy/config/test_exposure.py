@@ -191,3 +191,23 @@ def test_the_allowlists_accept_bare_ips(load_with: Loader) -> None:
 )
 def test_metrics_that_pods_can_read_name_services_only_on_request(flags, are_named):
     assert metrics_name_services(load(*flags.split()).config) is are_named
+
+
+@pytest.mark.parametrize(
+    ("fields", "flags", "addresses"),
+    [
+        ("nodePortAddresses: [10.0.0.0/8]", "", ("10.0.0.0/8",)),
+        (KUBE_PROXY, "--nodeport-addresses=10.0.0.0/8", ("10.0.0.0/8",)),
+        (f"{KUBE_PROXY}, nodePortAddresses: [10.0.0.0/8]", "", ("10.0.0.0/8", "::/0")),
+        (f"{KUBE_PROXY}, nodePortAddresses: ['fd00::/8']", "", ("fd00::/8", "0.0.0.0/0")),
+        (f"{KUBE_PROXY}, nodePortAddresses: [10.0.0.0/8]", "--ip-families=IPv4", ("10.0.0.0/8",)),
+        (f"{KUBE_PROXY}, nodePortAddresses: [primary]", "", ("primary",)),
+        (
+            f"{KUBE_PROXY}, nodePortAddresses: [primary], bindAddress: 127.0.0.1",
+            "",
+            ("primary", "0.0.0.0/0"),
+        ),
+    ],
+)
+def test_only_a_kube_proxy_file_leaves_an_unlisted_family_open(load_with, fields, flags, addresses):
+    assert load_with(fields, flags).config.node_port_addresses == addresses

@@ -171,22 +171,22 @@ def test_local_traffic_is_detected_by_the_configured_mode(
     ("wanted", "v4", "v6"),
     [
         ((), None, None),
-        (("0.0.0.0/0",), None, None),
-        (("192.0.2.0/24",), ("192.0.2.2",), None),
+        (("0.0.0.0/0",), None, ()),
+        (("192.0.2.0/24",), ("192.0.2.2",), ()),
         (("192.0.2.0/24", "2001:db8::/64"), ("192.0.2.2",), ("2001:db8::2",)),
-        (("172.16.0.0/12", "192.0.2.0/24"), ("192.0.2.2", "172.17.0.1"), None),
-        (("203.0.113.0/24",), (), None),
-        (("192.0.2.0/24", "0.0.0.0/0"), None, None),
-        (("127.0.0.0/8",), ("127.0.0.1",), None),
-        (("::1/128",), None, ("::1",)),
+        (("172.16.0.0/12", "192.0.2.0/24"), ("192.0.2.2", "172.17.0.1"), ()),
+        (("203.0.113.0/24",), (), ()),
+        (("192.0.2.0/24", "0.0.0.0/0"), None, ()),
+        (("127.0.0.0/8",), ("127.0.0.1",), ()),
+        (("::1/128",), (), ("::1",)),
         (("primary",), ("192.0.2.2",), ("2001:db8::2",)),
-        (("nonsense",), None, None),
+        (("nonsense",), (), ()),
     ],
 )
 def test_node_ports_use_the_node_ips_in_the_configured_cidrs(
     wanted: tuple[str, ...], v4: tuple[str, ...] | None, v6: tuple[str, ...] | None
 ) -> None:
-    """If an IP family has a /0 CIDR or no valid CIDR, node ports use all IPs (shown as None)."""
+    """If an IP family has a /0 CIDR, or the list is empty, node ports use all IPs (None)."""
     assert make_config(V4, node_port_addresses=wanted).node_port_ips == v4
     assert make_config(V6, node_port_addresses=wanted).node_port_ips == v6
 
@@ -198,9 +198,10 @@ def test_primary_without_an_address_of_the_family_serves_no_node_ports() -> None
     assert make_config(V6, info=alone, node_port_addresses=("primary",)).node_port_ips == ()
 
 
-def test_a_loopback_node_ip_does_not_restrict_node_ports() -> None:
-    """kube-proxy serves node ports on all IPs with ``bindAddress: 127.0.0.1``."""
-    assert make_config(ips=("127.0.0.1",), node_port_addresses=("primary",)).node_port_ips is None
+def test_primary_skips_a_loopback_node_ip() -> None:
+    config = make_config(ips=("127.0.0.1",), node_port_addresses=("primary",))
+
+    assert config.node_port_ips == ("192.0.2.2",)
 
 
 def test_an_address_on_two_interfaces_counts_once() -> None:
@@ -221,7 +222,7 @@ def test_an_address_on_two_interfaces_counts_once() -> None:
         ({"node_port_addresses": ("127.0.0.0/8",)}, True),
         ({"node_port_addresses": ("127.0.0.1/32",)}, True),
         ({"node_port_addresses": ("192.0.2.0/24", "0.0.0.0/0")}, True),
-        ({"node_port_addresses": ("2001:db8::/64",)}, True),
+        ({"node_port_addresses": ("2001:db8::/64",)}, False),
         ({"node_port_addresses": ("primary",)}, False),
     ],
 )
