@@ -1,6 +1,6 @@
 """Look up proxy modes by name, so that the rest of the agent needn't import a specific one.
 
-``agent.nftables`` is only imported to run that mode, or if the node has one of its tables.
+``agent.nftables`` is optional: it is only needed to run that mode, or if the node has its tables.
 
 A new mode also needs its defaults in ``agent.proxy.config.settings``: see ``MODE_ALGORITHMS`` and
 ``node_settings``.

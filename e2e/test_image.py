@@ -9,6 +9,7 @@ import pytest
 
 from agent import __version__
 from agent.build import build_version, commit
+from agent.cli.main import COMMANDS
 from agent.failover.kernel.table import read_template
 from e2e.framework.docker import IMAGE, PYTHON_BASE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
@@ -117,6 +118,16 @@ def test_image_leaves_out_the_plugins_extra(docker: Docker) -> None:
     assert run_in_image(docker, "python", "-c", code).strip() == "None"
 
 
+def test_image_has_a_python_with_lazy_imports(docker: Docker) -> None:
+    code = "from agent import imports; imports.defer(); print(imports.are_deferred())"
+
+    assert run_in_image(docker, "python", "-c", code).strip() == "True"
+
+
+def test_image_leaves_out_the_generated_api_classes(docker: Docker) -> None:
+    assert run_in_image(docker, "find", "/opt/onenth", "-name", "v1_pod.*").split() == []
+
+
 def test_image_includes_the_failover_rules(docker: Docker) -> None:
     code = "from agent.failover.kernel.table import read_template; print(read_template())"
 
@@ -129,6 +140,11 @@ def test_no_command_has_to_compile_a_module(docker: Docker) -> None:
     Checking all modules also covers those that a command imports only in rare cases.
     """
     assert run_in_image(docker, "python", "-c", _FIND_UNCOMPILED).split() == []
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_commands_keep_their_help_without_docstrings(docker: Docker, command: str) -> None:
+    assert COMMANDS[command] in run_in_image(docker, "onenth", command, "--help")
 
 
 def test_image_has_no_build_or_install_tools(docker: Docker) -> None:

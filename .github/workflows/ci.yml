@@ -51,4 +51,4 @@ jobs:
     uses: ./.github/workflows/make.yml # zizmor: ignore[self-repository] (see release.yml)
     with:
       target: demo test
-      python: "3.15" # the other jobs use .python-version
+      python: "3.15" # as in the image; the other jobs use .python-version

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.testbed.namespaces import Namespace
 
+#: Where imports are lazy, a preloaded process would hide one that fails or comes too late.
+CAN_FORK = sys.version_info < (3, 15)
+_TIMEOUT_SECONDS = 120
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
@@ -101,6 +104,24 @@ def run_onenth(
 
     With ``check``, the test fails unless the exit status is 0. ``environment`` adds variables.
     """
+    variables = os.environ | (environment or {})
+    if CAN_FORK:
+        done = _run_forked(namespace, arguments, stdin, variables)
+    else:
+        argv, pipe = [sys.executable, "-m", "agent", *arguments], subprocess.PIPE
+        with namespace.popen(argv, env=variables, stdin=pipe, stdout=pipe, stderr=pipe) as process:
+            try:
+                output, errors = process.communicate(stdin, _TIMEOUT_SECONDS)
+            finally:
+                process.kill()
+        done = subprocess.CompletedProcess(argv, process.returncode, output, errors)
+    assert not (check and done.returncode), f"exit status {done.returncode}: {done.stderr}"
+    return done
+
+
+def _run_forked(
+    namespace: Namespace, arguments: Sequence[str], stdin: str, environment: Mapping[str, str]
+) -> subprocess.CompletedProcess[str]:
     with tempfile.TemporaryDirectory() as directory:
         source, output, errors = (Path(directory, name) for name in ("stdin", "stdout", "stderr"))
         source.write_text(stdin, "utf-8")
@@ -109,13 +130,12 @@ def run_onenth(
             arguments,
             streams=(source, output, errors),
             directory=Path.cwd(),
-            environment=os.environ | (environment or {}),
+            environment=environment,
         )
         try:
-            status = process.wait(120)
+            status = process.wait(_TIMEOUT_SECONDS)
         finally:
             process.kill()
-        assert not (check and status), f"exit status {status}: {errors.read_text('utf-8')}"
         return subprocess.CompletedProcess(
             process.args, status, output.read_text("utf-8"), errors.read_text("utf-8")
         )

@@ -26,7 +26,7 @@ from agent.linux.sysctl import ROUTE_LOCALNET
 from agent.proxy.iptables.kernel import backend_choice
 from tests.support import programs
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
-from tests.support.netns.forked import ForkedProcess
+from tests.support.netns.forked import CAN_FORK, ForkedProcess
 from tests.support.objects import NODE, node
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
@@ -138,11 +138,11 @@ class RunningAgent:
             node: The value of ``--node-name``, or "" to omit the flag.
             module: The module to run with ``python -m``.
             new_interpreter: Start a new interpreter instead of forking one that has already
-                imported the agent. Implied by ``prefix`` or a non-default ``module``.
+                imported the agent. Implied by ``prefix``, a non-default ``module`` or Python 3.15.
             allow_external_ips: Allow all external IPs, so that a test which has some exercises
                 their rules. Pass False to test the agent's default, or a configuration file's.
         """
-        self._is_forked = not (new_interpreter or prefix or module != "agent")
+        self._is_forked = CAN_FORK and not (new_interpreter or prefix or module != "agent")
         self._module = module
         self.namespace = namespace
         self.backend = backend
