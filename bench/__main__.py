@@ -23,6 +23,7 @@ from bench.cases import (
     failover,
     failures,
     first,
+    idle_requests,
     mixed,
     nftables,
     nodes,
@@ -64,6 +65,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {
     "mixed-iptables": functools.partial(mixed.measure, "iptables"),
     "mixed-nftables": functools.partial(mixed.measure, "nftables"),
     "api-server": api_server.measure,
+    "idle-requests": idle_requests.measure,
     "sizing": sizing.measure,
 }
 #: Benchmarks that ``--quick`` leaves out.
@@ -74,6 +76,7 @@ SLOW = {
     "api-server",
     "failover",
     "failures",
+    "idle-requests",
     "mixed-iptables",
     "mixed-nftables",
     "nodes",

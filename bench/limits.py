@@ -28,6 +28,15 @@ START_TRAFFIC_MB = 3.5
 #: uses JSON, which costs more than kube-proxy's Protobuf.
 START_SERVER_CPU = 2.4
 
+# An idle agent's load on the API server
+
+#: Requests per hour relative to kube-proxy, by number of Nodes. Only onenth lists all Nodes, and it
+#: does so more often in a small cluster.
+IDLE_REQUESTS = {100: 1.5, 1000: 1.0}
+#: Node rows listed per hour with 1,000 Nodes, relative to 100. If one agent's share grew with the
+#: cluster, the total would grow with its square.
+NODE_ROWS_GROWTH = 1.2
+
 # Memory
 
 #: The RSS of the agent's own process in MiB, by proxy mode and number of Services.

@@ -200,7 +200,9 @@ class RealCluster:
 
 
 @contextlib.contextmanager
-def real_cluster(endpoints: int = 0, *, dual_stack: bool = False) -> Iterator[RealCluster]:
+def real_cluster(
+    endpoints: int = 0, *, dual_stack: bool = False, audit: bool = False
+) -> Iterator[RealCluster]:
     """Yield a cluster with one Node. Each Service that ``grow`` adds has ``endpoints``."""
     service_cidrs, cluster_cidrs = objects.SERVICE_CIDR, objects.CLUSTER_CIDR
     if dual_stack:
@@ -208,7 +210,9 @@ def real_cluster(endpoints: int = 0, *, dual_stack: bool = False) -> Iterator[Re
         cluster_cidrs += f",{objects.CLUSTER_CIDR_IPV6}"
     with (
         EmptyTestbed(Backend.NFT) as testbed,
-        RealApiServer(testbed.namespace, testbed.directory / "api", service_cidrs) as server,
+        RealApiServer(
+            testbed.namespace, testbed.directory / "api", service_cidrs, audit=audit
+        ) as server,
     ):
         names = map(objects.namespace, range(objects.NAMESPACES))
         server.create({"kind": "Namespace", "metadata": {"name": name}} for name in names)

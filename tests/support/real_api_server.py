@@ -60,14 +60,22 @@ class RealApiServer:
         namespace: The network namespace, whose loopback interface must be up.
         directory: An empty directory for the certificates, the log and etcd's data.
         service_cidrs: Comma-separated CIDRs from which cluster IPs are allocated.
+        audit: Whether to record the requests of the user ``proxy`` in ``audit_log``.
     """
 
     def __init__(
-        self, namespace: Namespace, directory: Path, service_cidrs: str = SERVICE_CIDRS
+        self,
+        namespace: Namespace,
+        directory: Path,
+        service_cidrs: str = SERVICE_CIDRS,
+        *,
+        audit: bool = False,
     ) -> None:
         self.namespace = namespace
         self.directory = directory
         self.processes: list[subprocess.Popen[str]] = []  # etcd, then kube-apiserver
+        self.audit_log = directory / "audit.log"
+        self._audit = audit
         self._service_cidrs = service_cidrs
         self._tokens = {user: secrets.token_hex() for user in _GROUPS}
         ca = certificates.make_ca()
@@ -118,6 +126,7 @@ class RealApiServer:
             f"--service-account-signing-key-file={self.directory / 'leaf.key'}",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-cluster-ip-range={self._service_cidrs}",
+            *(self._audit_flags() if self._audit else ()),
         )
         until(self._is_ready, _START_SECONDS, self.log_tail)
 
@@ -264,6 +273,13 @@ class RealApiServer:
     ) -> urllib3.BaseHTTPResponse:
         headers = {"Authorization": f"Bearer {self._tokens[user]}", "Content-Type": content_type}
         return self._pool.request(method, path, body=body, headers=headers)
+
+    def _audit_flags(self) -> list[str]:
+        rule = {"level": "Metadata", "users": ["proxy"]}
+        policy = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [rule]}
+        path = self.directory / "audit-policy.json"
+        path.write_text(json.dumps(policy), "utf-8")
+        return [f"--audit-policy-file={path}", f"--audit-log-path={self.audit_log}"]
 
     def _is_ready(self) -> bool:
         if any(process.poll() is not None for process in self.processes):
