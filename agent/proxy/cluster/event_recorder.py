@@ -56,7 +56,7 @@ _MIN_SPREAD_SECONDS = 5.0
 #: after this long plus a few turns, so that they aren't in the way of the next incident's.
 _STALE_SECONDS = 30.0
 _STALE_TURNS = 3
-_STEP_SECONDS = 1.0  # ``step`` is called at least this often
+_STEP_SECONDS = 1.0  # more than the usual time between calls of ``step``
 _RANDOM = secrets.SystemRandom()
 _TIMEOUT_SECONDS = 10.0
 _PERMANENT_FAILURES = frozenset(
@@ -114,6 +114,9 @@ class _Queue:
     start: float = 0.0
     share: float = 0.0
     limited_until: float = -math.inf
+
+    def keep(self, is_wanted: Callable[[_Pending], bool]) -> None:
+        self.pending = {topic: each for topic, each in self.pending.items() if is_wanted(each)}
 
 
 class EventRecorder:
@@ -192,12 +195,7 @@ class EventRecorder:
         if not queue.pending or now < max(queue.start + queue.share * spread, queue.limited_until):
             return None
 
-        oldest = now - _STALE_SECONDS - _STALE_TURNS * self._turn_seconds
-        queue.pending = {
-            topic: each
-            for topic, each in queue.pending.items()
-            if (is_current(each.event) if each.event.is_lasting else each.queued_at >= oldest)
-        }
+        queue.keep(lambda each: not each.event.is_lasting or is_current(each.event))
         if not queue.pending:
             return None
         # A small cluster has several turns per step, which must not be lost.
@@ -216,7 +214,12 @@ class EventRecorder:
                 each.queued_at + _RANDOM.random() * spread,
             ),
         )
-        return queue.pending.pop(chosen.event.topic)
+        del queue.pending[chosen.event.topic]
+
+        # Do this last, or a long sync could make an Event stale before it had a turn.
+        oldest = now - _STALE_SECONDS - _STALE_TURNS * self._turn_seconds
+        queue.keep(lambda each: each.event.is_lasting or each.queued_at >= oldest)
+        return chosen
 
     def _send(self, client: Client, pending: _Pending) -> None:
         event = pending.event

@@ -176,6 +176,14 @@ def test_past_outages_are_not_reported_late_and_do_not_delay_a_new_one():
     assert (agent.run(6), agent.run(1200)) == (["new0"], [])
 
 
+def test_an_event_outlasts_a_long_sync():
+    agent = Agent()
+    agent.record(1, is_outage=True)
+    agent.now += 300
+
+    assert agent.run(1) == ["s0"]
+
+
 def test_each_failing_port_of_a_service_is_reported():
     agent = Agent()
     for port in ("80", "443"):
