@@ -48,12 +48,13 @@ def _failures(matcher: str) -> tuple[str, str]:
     """Return the query and legend for the failures of the worst Service ports.
 
     A named series first appears with the failures so far, which ``increase`` ignores. So a new
-    series counts in full, unless it is only new because its agent wasn't scraped before.
+    series counts in full, provided that its agent was also scraped without it.
     """
     series = f"onenth_service_failures_total{{{_LABELS}, {matcher}}}"
     new = (
         f"last_over_time({series}[$__rate_interval]) unless {series} offset $__rate_interval"
-        f" and on (node) up{{{_LABELS}}} offset $__rate_interval == 1"
+        f" and count_over_time({series}[$__rate_interval]) < on (node) group_left ()"
+        f" sum by (node) (sum_over_time(up{{{_LABELS}}}[$__rate_interval]))"
     )
     by = "service_namespace, service_name, service_port, reason"
     query = f"topk(20, sum by ({by}) (({new}) or increase({series}[$__rate_interval])))"

@@ -414,6 +414,7 @@ def test_a_minute_of_slow_syncs_fires_no_alert(promtool: str, directory: Path) -
     ("up", "failures", "shown"),
     [
         pytest.param("1x10", "_x4 40x6", [0, 40, 0], id="first burst"),
+        pytest.param("_x3 1x7", "_x4 40x6", [0, 40, 0], id="first burst of a new agent"),
         pytest.param("1x10", "7x3 47x6", [0, 40, 0], id="later burst"),
         pytest.param("0x3 1x6", "_x4 40x6", [0, 0, 0], id="old failures after a gap in scrapes"),
     ],
