@@ -32,6 +32,7 @@ from bench.cases import (
     repair,
     rollouts,
     sizing,
+    small_cluster,
     storm,
 )
 from bench.harness import figures
@@ -66,6 +67,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {
     "mixed-nftables": functools.partial(mixed.measure, "nftables"),
     "api-server": api_server.measure,
     "idle-requests": idle_requests.measure,
+    "small-cluster": small_cluster.measure,
     "sizing": sizing.measure,
 }
 #: Benchmarks that ``--quick`` leaves out.
@@ -83,6 +85,7 @@ SLOW = {
     "refusals",
     "repair",
     "rollouts",
+    "small-cluster",
 }
 
 

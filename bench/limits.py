@@ -45,6 +45,14 @@ AGENT_RSS = {
     "nftables": {100: 102.0, 1000: 118.0, 5000: 180.0},
 }
 
+# A cluster of 100 Services, relative to kube-proxy in the same mode
+
+#: The container's memory. Most clusters are this small, and every node pays it.
+SMALL_MEMORY = 2.5
+#: The CPU time and the elapsed time until the first sync. Loading Python's libraries is most of it.
+SMALL_START_CPU = 2.4
+SMALL_TIME_UNTIL_READY = 2.2
+
 # Full syncs in iptables mode
 
 #: A first sync on legacy, relative to a bare restore of the same input. Before writing, the agent

@@ -1,6 +1,7 @@
 """Run onenth or kube-proxy, with equivalent flags, against a real API server.
 
-The API server and the proxy share a network namespace, so only one proxy can run at a time.
+The API server and the proxy share a network namespace, so only one proxy can run at a time. onenth
+is installed as in the image.
 """
 
 import contextlib
@@ -10,14 +11,12 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 from typing import TYPE_CHECKING
 
 from agent.linux.sysctl import ROUTE_LOCALNET
 from agent.proxy.iptables.kernel.backend_choice import Backend
-from bench.harness import objects
-from bench.harness.daemon import TUNABLES
+from bench.harness import installed, objects
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed
 from tests.support import programs
 from tests.support.netns.running import LOCALHOST_NODE_PORTS, fetch
@@ -150,7 +149,7 @@ class RealCluster:
     def proxy_command(self, proxy: str, mode: str) -> list[str]:
         """Return the command line that runs a proxy. In iptables mode, it uses the nft backend."""
         if proxy == ONENTH:
-            argv = [sys.executable, "-m", "agent", "run", "--iptables-backend=nft"]
+            argv = [installed.onenth(), "run", "--iptables-backend=nft"]
             argv += ["--allowed-external-ips=all", LOCALHOST_NODE_PORTS]  # kube-proxy's defaults
         else:
             argv = [programs.require(KUBE_PROXY), "--v=2", "--profiling"]  # for collect_garbage
@@ -160,23 +159,23 @@ class RealCluster:
     def cleanup_command(self, proxy: str) -> list[str]:
         """Return the command that removes a stopped proxy's rules."""
         if proxy == ONENTH:
-            return [sys.executable, "-m", "agent", "cleanup"]
+            return [installed.onenth(), "cleanup"]
         return [programs.require(KUBE_PROXY), "--cleanup"]
 
     def verify_command(self) -> list[str]:
         """Return the command that has the running agent audit its rules."""
-        return [sys.executable, "-m", "agent", "verify", f"--timeout={TIMEOUT}"]
+        return [installed.onenth(), "verify", f"--timeout={TIMEOUT}"]
 
     def run(self, argv: Sequence[str]) -> str:
         """Run a command on the node, and return its output. A nonzero exit status raises."""
-        variables = [f"{name}={value}" for name, value in TUNABLES.items()]
+        variables = [f"{name}={value}" for name, value in installed.ENVIRONMENT.items()]
         return self.testbed.namespace.run(["env", *variables, *argv], timeout=TIMEOUT).stdout
 
     @contextlib.contextmanager
     def running(self, proxy: str, argv: Sequence[str]) -> Iterator[Proxy]:
         """Start ``argv``, which must run the named proxy, and kill it on exit."""
         path = self.testbed.directory / "proxy.log"
-        environment = self.testbed.environment | TUNABLES
+        environment = self.testbed.environment | installed.ENVIRONMENT
         with (
             path.open("w") as log,
             self.testbed.namespace.popen(
