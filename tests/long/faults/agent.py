@@ -38,6 +38,8 @@ def shorten_timeouts() -> None:
     watch_settings = functools.partial(
         api_source.WatchSettings,
         connect_timeout=1.0,
+        watch_min=4.0,
+        watch_max=8.0,
         relist_min=4.0,
         relist_max=8.0,
         backoff_first=0.1,
