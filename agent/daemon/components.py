@@ -1,5 +1,6 @@
 """Build the agent's components, and wire them together."""
 
+import contextlib
 import functools
 import time
 from typing import TYPE_CHECKING
@@ -31,7 +32,6 @@ from agent.proxy.sync.takeover import Takeover
 from agent.report.checks.settings_check import KernelCheck
 
 if TYPE_CHECKING:
-    import contextlib
     import socket
 
     from agent.addresses import Family
@@ -66,6 +66,8 @@ class Components:
         self._config = config = node.config
         self._events = events
         self._cleanups = cleanups
+        # The health ports close last, so that load balancers miss as few checks as possible.
+        self._last_cleanups = cleanups.enter_context(contextlib.ExitStack())
 
         addresses = address_policy(config, client.addresses() if client else ())
         self._store = Store(node.settings.name, addresses, algorithm_policy(config))
@@ -98,7 +100,7 @@ class Components:
 
     def start(self) -> None:
         """Start the background threads. Raises BindError, like ``Reporting.start``."""
-        self.reporting.start(self._cleanups)
+        self.reporting.start(self._cleanups, self._last_cleanups)
         for cleaner in self.cleaners:
             self._cleanups.callback(cleaner.stop)
             cleaner.start()

@@ -23,7 +23,7 @@ from agent.report.checks.rules_check import find_service_rules
 from agent.report.health import HealthState, probe_routes
 from agent.report.health_check_server import HealthCheckServer
 from agent.report.http.file_descriptors import max_listeners, raise_open_files_limit
-from agent.report.http.http_server import HttpServer, HttpThread, Limits
+from agent.report.http.http_server import HttpServer, Limits
 from agent.report.http.responses import constant
 from agent.report.metrics import Metrics
 from agent.report.metrics_route import metrics_route
@@ -87,8 +87,10 @@ class Reporting:
             max_sockets=max_listeners(raise_open_files_limit()),
         )
 
-    def start(self, cleanups: contextlib.ExitStack) -> None:
+    def start(self, cleanups: contextlib.ExitStack, health_cleanups: contextlib.ExitStack) -> None:
         """Start the servers' threads, and add their shutdown callbacks to ``cleanups``.
+
+        The callbacks of the servers that answer health checks go to ``health_cleanups`` instead.
 
         Raises:
             BindError: An address can't be bound, and ``bindAddressHardFail`` is set.
@@ -98,10 +100,11 @@ class Reporting:
             lambda: {(server.name,): server.bind_failures for server in servers}
         )
 
-        threads: list[HttpThread] = [*servers, self.health_ports]
-        for thread in threads:
-            cleanups.callback(thread.stop)
-            thread.start()
+        for server in servers:
+            (health_cleanups if server.name == "health" else cleanups).callback(server.stop)
+            server.start()
+        health_cleanups.callback(self.health_ports.stop)
+        self.health_ports.start()
         # This is also how ``onenth top`` gets the failures that failover has counted.
         if not self._has_status_page() or self.reporter.failover is not FailoverLevel.NONE:
             agent_socket.serve_status(
