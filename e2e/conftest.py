@@ -41,6 +41,7 @@ _FIRST_MODULE = "test_make_kind"
 _LAST_MODULES = (
     "test_plugin",
     "test_agent",
+    "test_rollout_gap",
     "test_migration",
     "test_migration_variants",
     "test_migration_node_down",
