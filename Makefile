@@ -19,11 +19,12 @@ KIND_NODE_IMAGE ?=
 DOCKER_BUILD_ARGS ?=
 REPOSITORY ?= example/onenth
 IMAGE_REPOSITORY ?= $(error set IMAGE_REPOSITORY to the image's name in your registry)
-VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py migration/test_takeover.py \
+VM_TESTS ?= $(addprefix tests/extended/kernel/,proxy/test_conntrack_module.py \
+  failover/test_refusals.py migration/test_takeover.py \
   linux/test_conntrack.py linux/test_testbed.py proxy/test_sctp.py proxy/test_affinity.py) \
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
   or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate \
-  or outgrow or handover or returning or destroyed'
+  or outgrow or handover or returning or destroyed or conntrack_module'
 BIN := .venv/bin
 # Many tests spend their time waiting for an agent process, so it takes five workers to keep two
 # cores busy.
@@ -155,7 +156,7 @@ flood: ## measure sync and health check latency while the agent's ports are floo
 	@hack/setup.sh test-all
 	@$(BIN)/python -m tests.long.soak.flood $(BACKEND:%=--backend %)
 
-vm: ## run IPVS, SCTP, flowtable, affinity and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
+vm: ## run conntrack, IPVS, SCTP, flowtable, affinity and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
 	@hack/setup.sh vm
 	@hack/vm.sh $(VM_TESTS) $(PYTEST_ARGS)
 

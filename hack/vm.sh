@@ -26,6 +26,7 @@ run_guest() {
     mount --bind "/run/host$(realpath "$dir")" "$dir"
   done
   export TMPDIR=/var/tmp HYPOTHESIS_STORAGE_DIRECTORY=/var/tmp/hypothesis # writable, in memory
+  export DISPOSABLE_KERNEL=1 # lets tests unload modules and change settings that aren't namespaced
   install -D "$results/blocked" /run/modprobe.d/onenth-blocked.conf
   # Load br_netfilter up front, because tests can only turn it off once its sysctls exist.
   modprobe --all ip_vs sctp br_netfilter tun

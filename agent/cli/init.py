@@ -1,7 +1,7 @@
-"""``onenth init``: write the kernel settings that need a privileged container.
+"""``onenth init``: write the kernel settings without starting the agent.
 
-``/proc/sys`` is read-only in unprivileged containers such as the agent's, so a privileged init
-container runs this command first. It is the equivalent of kube-proxy's ``--init-only``.
+The agent writes them itself at startup, so this is for nodes where it isn't allowed to. It is the
+equivalent of kube-proxy's ``--init-only``.
 """
 
 import contextlib
@@ -28,20 +28,19 @@ from agent.proxy.prepare_node import prepare_node
 )
 @click.option("--strict", is_flag=True, help="Exit with status 1 if a setting cannot be written.")
 def init(*, loaded: LoadedConfig, strict: bool) -> None:
-    """Write the kernel settings that need a privileged container.
+    """Write the kernel settings without starting the agent.
 
-    Run this in an init container, with the same configuration as the agent. It sets the conntrack
-    limits and timeouts, and route_localnet for node ports on 127.0.0.1. The agent still works if a
-    setting cannot be written. Nothing is written while the node belongs to a running kube-proxy.
+    If the agent may not write them, run this as root on the node or in a privileged container, with
+    the agent's configuration. It sets the conntrack limits and timeouts, and route_localnet for
+    node ports on 127.0.0.1. Nothing is written while the node belongs to a running kube-proxy.
 
     \b
     Example: onenth init --config /etc/onenth/config.yaml
     """
     refused = write_kernel_settings(resolve_node_config(loaded))
     if refused and strict:
-        raise Failure(
-            f"cannot write {', '.join(refused)}; use a privileged container", EXIT_RUNTIME_ERROR
-        )
+        remedy = "run this as root on the node, or in a privileged container"
+        raise Failure(f"cannot write {', '.join(refused)}; {remedy}", EXIT_RUNTIME_ERROR)
 
 
 def write_kernel_settings(loaded: LoadedConfig) -> list[str]:

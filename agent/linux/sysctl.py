@@ -1,8 +1,8 @@
-"""Read and set sysctls and module parameters.
+"""Read and set sysctls.
 
 A setting is only written if its value has to change. A failed write is reported in a
-``SysctlResult`` rather than raised: ``/proc/sys`` is often read-only in a container, and the node
-may have been configured by other means.
+``SysctlResult`` rather than raised: a container may not be allowed to write it, and the node may
+have been configured by other means.
 
 Sysctls under ``net`` are those of the calling thread's network namespace.
 """
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 #: A sysctl's name is its path relative to this directory, such as ``net/ipv4/ip_forward``.
 ROOT = Path("/proc/sys")
+#: ``ROOT`` is read-only in an unprivileged container, so the chart mounts the node's ``net`` here.
+#: It has to be outside /proc, where the runtimes' default AppArmor profiles deny these writes.
+_NODE_MOUNT = Path("/host/proc/sys")
 TCP_BE_LIBERAL = "net/netfilter/nf_conntrack_tcp_be_liberal"
 #: Lets packets from and to 127.0.0.0/8 use other interfaces than lo, as they do after DNAT.
 ROUTE_LOCALNET = "net/ipv4/conf/all/route_localnet"
@@ -27,9 +30,9 @@ RESERVED_PORTS = "net/ipv4/ip_local_reserved_ports"
 
 
 class SysctlResult(NamedTuple):
-    """The outcome of an attempt to set a sysctl or module parameter."""
+    """The outcome of an attempt to set a sysctl."""
 
-    name: str  # a path, either absolute or relative to /proc/sys
+    name: str  # a path relative to /proc/sys
     wanted: int
     before: int | None  # the previous value; None if it could not be read
     result: Literal["kept", "written", "refused"]  # "kept" means that no write was needed
@@ -60,7 +63,13 @@ def read_int(name: str) -> int | None:
 
 def is_writable(name: str) -> bool:
     """Return whether a setting exists, and this process may change it."""
-    return os.access(ROOT / name, os.W_OK)
+    return os.access(_path_for_writing(name), os.W_OK)
+
+
+def _path_for_writing(name: str) -> Path:
+    own, mounted = ROOT / name, _NODE_MOUNT / name
+    is_read_only = os.access(own, os.F_OK) and not os.access(own, os.W_OK)
+    return mounted if is_read_only and os.access(mounted, os.F_OK) else own
 
 
 def routes_localnet() -> bool:
@@ -81,7 +90,7 @@ def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:
     if DesiredSetting(name, value, at_least=at_least).is_met_by(before):
         return SysctlResult(name=name, wanted=value, before=before, result="kept")
     try:
-        (ROOT / name).write_text(f"{value}\n", "ascii")
+        _path_for_writing(name).write_text(f"{value}\n", "ascii")
     except OSError as error:
         return SysctlResult(
             name=name,

@@ -7,7 +7,7 @@ Each proxy mode (iptables or nftables) adds the facts that only it needs, in its
 
 from agent import logs
 from agent.errors import KernelError
-from agent.linux.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
+from agent.linux.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, read_int, routes_localnet
 from agent.proxy.node_addresses import read_node_addresses
 from agent.proxy.state.node import KernelFacts
 
@@ -18,7 +18,7 @@ def read_facts(
     """Read the sysctls, and combine them with the other fields of ``KernelFacts``."""
     return KernelFacts(
         tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
-        localnet=localnet,
+        localnet=localnet or bool(read_int(ROUTE_LOCALNET)),
         route_localnet=routes_localnet(),
         addresses=addresses,
         has_service_ips=has_service_ips,
@@ -30,7 +30,7 @@ class FactsReader:
 
     Args:
         localnet: False if the agent failed to enable the ``route_localnet`` sysctl, which node
-            ports on localhost require.
+            ports on localhost require. They open anyway once ``onenth init`` has enabled it.
     """
 
     def __init__(self, *, localnet: bool) -> None:

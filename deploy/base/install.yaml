@@ -113,31 +113,6 @@ spec:
       securityContext:
         seccompProfile:
           type: RuntimeDefault
-      initContainers:
-        # Setting sysctls requires a privileged container. Doing it here keeps the agent itself
-        # unprivileged.
-        - name: init
-          args: [init]
-          image: "onenth:0.3.0"
-          imagePullPolicy: IfNotPresent
-          env:
-            - name: NODE_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: spec.nodeName
-            - name: ONENTH_LOGGING_FORMAT
-              value: json
-          terminationMessagePolicy: FallbackToLogsOnError
-          resources:
-            requests:
-              cpu: 100m
-              memory: 128Mi
-          volumeMounts:
-            - name: xtables-lock
-              mountPath: /run/xtables.lock
-          securityContext:
-            privileged: true
-            readOnlyRootFilesystem: true
       containers:
         - name: onenth
           image: "onenth:0.3.0"
@@ -153,10 +128,12 @@ spec:
           resources:
             requests:
               cpu: 100m
-              memory: 128Mi
+              memory: 96Mi
           volumeMounts:
             - name: xtables-lock
               mountPath: /run/xtables.lock
+            - name: node-net-sysctls
+              mountPath: /host/proc/sys/net
           args: [run]
           ports:
             - name: healthz
@@ -203,3 +180,8 @@ spec:
           hostPath:
             path: /run/xtables.lock
             type: FileOrCreate
+        # An unprivileged container's own /proc/sys is read-only.
+        - name: node-net-sysctls
+          hostPath:
+            path: /proc/sys/net
+            type: Directory

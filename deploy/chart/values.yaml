@@ -61,9 +61,9 @@ cleanup: false
 settings: {}
 
 sysctls:
-  # Apply the same kernel settings as kube-proxy, from a privileged init container. On kind and
-  # minikube, where all nodes share nf_conntrack_max, set settings.ONENTH_CONNTRACK_MAX_PER_CORE to
-  # 0 to leave that sysctl alone.
+  # Apply the same kernel settings as kube-proxy, through a mount of the node's /proc/sys/net. On
+  # kind and minikube, where all nodes share nf_conntrack_max, set
+  # settings.ONENTH_CONNTRACK_MAX_PER_CORE to 0 to leave that sysctl alone.
   enabled: true
 
 monitoring:
@@ -157,17 +157,15 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# Resources for both the agent and the init container. The defaults suit up to about 1,000
-# Services. For larger clusters, see docs/install.md.
+# The defaults suit up to about 1,000 Services. For larger clusters, see docs/install.md.
 resources:
   requests:
     cpu: 100m
-    memory: 128Mi
-# Additional environment variables, such as HTTPS_PROXY, for the agent and the init container, in
-# the same format as a container's env. They override variables that the chart sets.
+    memory: 96Mi
+# Additional environment variables, such as HTTPS_PROXY, in the same format as a container's env.
+# They override variables that the chart sets.
 extraEnv: []
-# Additional volumes, for example for a configuration file. The mounts apply to both the agent and
-# the init container.
+# Additional volumes, for example for a configuration file.
 extraVolumes: []
 extraVolumeMounts: []
 

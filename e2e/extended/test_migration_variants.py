@@ -92,5 +92,5 @@ def test_dropping_the_optional_privileges_fails_no_connection(
         observer.check_step(onenth_nodes=cluster.nodes)
 
     spec = cluster.kubectl.pods(SELECTOR, SYSTEM)[0]["spec"]
-    assert "initContainers" not in spec
+    assert "/proc/sys" not in str(spec["volumes"])
     assert spec["containers"][0]["securityContext"]["capabilities"]["add"] == ["NET_ADMIN"]

@@ -192,7 +192,7 @@ class DocsRunner:
         """
         overlay = self._read_snippet("install.md", r"```yaml\n(.*?)```")
         setting = '{name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}'
-        overlay = re.sub(r"( +)env: &settings\n", rf"\g<0>\1  - {setting}\n", overlay)
+        overlay = re.sub(r"( +)env:\n", rf"\g<0>\1  - {setting}\n", overlay)
         self.shell("mkdir my-cluster; cat > my-cluster/kustomization.yaml", overlay)
         images = f"registry.example/{IMAGE} registry.example/onenth:9.0.0"
         self.host(f"docker tag {images}; kind load docker-image {images}; docker rmi {images}")

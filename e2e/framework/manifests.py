@@ -52,7 +52,7 @@ def pod_spec(objects: list[Object]) -> Object:
 def containers(objects: list[Object]) -> list[Object]:
     """Return the init containers and regular containers of the only DaemonSet in ``objects``."""
     spec = pod_spec(objects)
-    return [*spec["initContainers"], *spec["containers"]]
+    return [*spec.get("initContainers", ()), *spec["containers"]]
 
 
 def alert_rules() -> dict[str, Any]:

@@ -42,6 +42,8 @@ KIND_SCENARIOS = {
         host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
         host * exec $POD -- onenth verify --connect
+        assign IMAGE=* => onenth:
+        host * debug node/$NODE * => close_wait: wanted 3600
         host make plugin
         shell uv tool list => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml

@@ -11,8 +11,6 @@ if TYPE_CHECKING:
 
     from agent.proxy.config.settings import Conntrack
 
-#: The number of conntrack hash buckets. This is a module parameter, hence the absolute path.
-HASH_SIZE = "/sys/module/nf_conntrack/parameters/hashsize"
 _CONNTRACK = "net/netfilter/nf_conntrack_"
 _MAX_ENTRIES = f"{_CONNTRACK}max"
 _CORES = os.cpu_count() or 1
@@ -46,7 +44,7 @@ def desired_conntrack(settings: Conntrack, cores: int = _CORES) -> Iterator[Desi
     if settings.max_per_core > 0:
         entries, note = _table_size(settings, cores)
         yield DesiredSetting(_MAX_ENTRIES, entries, at_least=True, note=note)
-        yield DesiredSetting(HASH_SIZE, entries // _ENTRIES_PER_BUCKET, at_least=True)
+        yield DesiredSetting(f"{_CONNTRACK}buckets", entries // _ENTRIES_PER_BUCKET, at_least=True)
 
     timeouts = {
         "tcp_timeout_established": settings.tcp_established_timeout,

@@ -12,7 +12,6 @@ from agent.addresses import Family
 from agent.linux.pod_links import pod_networks
 from agent.linux.routes import egress_interface, egress_interfaces, is_source_accepted
 from agent.linux.sysctl import read_int
-from agent.proxy.conntrack.settings import HASH_SIZE
 from agent.report.checks.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.text import group_by, unique
 
@@ -65,15 +64,14 @@ def check_configured_sysctls(
     """Report the sysctls that don't have the value that the configuration asks for."""
     for setting in desired:
         actual = read_int(setting.name)
-        # The hash size is no sysctl, and only affects speed.
-        if setting.name != HASH_SIZE and not setting.is_met_by(actual):
+        if not setting.is_met_by(actual):
             state = "cannot be read" if actual is None else f"is {actual}"
             yield Finding(
                 kind=FindingKind.KERNEL_SETTING,
                 family=family,
                 text=f"a configured setting is not in effect: {setting.name} {state}",
-                expected=f"{setting.value}, set by recreating the pod or running 'onenth init';"
-                " or change the agent's configuration to match",
+                expected=f"{setting.value}, set by running 'onenth init' on the node"
+                " (docs/security.md#sysctls); or change the agent's configuration to match",
             )
 
 

@@ -141,30 +141,6 @@ extraEnv is left out, because server-side apply rejects duplicate names.
 {{- concat $env (.Values.extraEnv | default list) | toYaml }}
 {{- end }}
 
-{{- /* The fields that the agent and the init container have in common. */ -}}
-{{- define "onenth.container" -}}
-image: {{ include "onenth.image" . | quote }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
-env:
-  {{- include "onenth.env" . | nindent 2 }}
-terminationMessagePolicy: FallbackToLogsOnError
-{{- with .Values.resources }}
-resources:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-volumeMounts:
-  {{- if (.Values.kubeProxyConfig).configMap }}
-  - name: kube-proxy-config
-    mountPath: /var/lib/kube-proxy
-    readOnly: true
-  {{- end }}
-  - name: xtables-lock
-    mountPath: /run/xtables.lock
-  {{- with .Values.extraVolumeMounts }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
-{{- end }}
-
 {{- /*
 Non-empty in migration mode, where the onenth.dev/proxy label selects each node's proxy.
 */ -}}
@@ -181,8 +157,8 @@ Non-empty in migration mode, where the onenth.dev/proxy label selects each node'
 {{- if include "onenth.migrating" . }}{{ .Values.migration.defaultProxy | default "kube-proxy" }}{{ end }}
 {{- end }}
 
-{{- /* Non-empty if the pod needs the init container that sets sysctls. */ -}}
-{{- define "onenth.init" -}}
+{{- /* Non-empty if the pod may write the node's network sysctls. */ -}}
+{{- define "onenth.writesSysctls" -}}
 {{- if and .Values.sysctls.enabled (not .Values.observe) }}true{{ end }}
 {{- end }}
 
@@ -204,7 +180,7 @@ that file isn't used.
 */}}
 {{- $_ := set $settings "ONENTH_LOGGING_FORMAT" "json" }}
 {{- end }}
-{{- if not (include "onenth.init" .) }}
+{{- if not (include "onenth.writesSysctls" .) }}
 {{- $_ := set $settings "ONENTH_CONNTRACK_MAX_PER_CORE" "0" }}
 {{- $_ := set $settings "ONENTH_CONNTRACK_TCP_TIMEOUT_CLOSE_WAIT" "0s" }}
 {{- $_ := set $settings "ONENTH_CONNTRACK_TCP_TIMEOUT_ESTABLISHED" "0s" }}

@@ -63,20 +63,32 @@ spec:
       securityContext:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if include "onenth.init" . }}
-      initContainers:
-        # Setting sysctls requires a privileged container. Doing it here keeps the agent itself
-        # unprivileged.
-        - name: init
-          args: [init]
-          {{- include "onenth.container" . | nindent 10 }}
-          securityContext:
-            privileged: true
-            readOnlyRootFilesystem: true
-      {{- end }}
       containers:
         - name: onenth
-          {{- include "onenth.container" . | nindent 10 }}
+          image: {{ include "onenth.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          env:
+            {{- include "onenth.env" . | nindent 12 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            {{- if (.Values.kubeProxyConfig).configMap }}
+            - name: kube-proxy-config
+              mountPath: /var/lib/kube-proxy
+              readOnly: true
+            {{- end }}
+            - name: xtables-lock
+              mountPath: /run/xtables.lock
+            {{- if include "onenth.writesSysctls" . }}
+            - name: node-net-sysctls
+              mountPath: /host/proc/sys/net
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           {{- if .Values.observe }}
           # Idle until SIGTERM, which a bare sleep would ignore as PID 1. The argument tells the
           # kubectl plugin that no agent runs here.
@@ -119,6 +131,13 @@ spec:
           hostPath:
             path: /run/xtables.lock
             type: FileOrCreate
+        {{- if include "onenth.writesSysctls" . }}
+        # An unprivileged container's own /proc/sys is read-only.
+        - name: node-net-sysctls
+          hostPath:
+            path: /proc/sys/net
+            type: Directory
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -14,12 +14,10 @@ patches:
           spec:
             containers:
               - name: onenth
-                env: &settings
+                env:
                   - {name: ONENTH_API_SERVER, value: "https://kind-control-plane:6443"}
                   - {name: ONENTH_CLUSTER_CIDR, value: "10.244.0.0/16,fd00:10:244::/56"}
                   # Leave nf_conntrack_max alone, because kind nodes share it with the host.
                   - {name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}
                   # Uncomment to use nftables mode (docs/how-it-works.md):
                   # - {name: ONENTH_PROXY_MODE, value: nftables}
-            initContainers:
-              - {name: init, env: *settings}

@@ -13,10 +13,8 @@ patches:
           spec:
             containers:
               - name: onenth
-                env: &settings
+                env:
                   - {name: ONENTH_API_SERVER, value: "https://control-plane.minikube.internal:8443"}
                   - {name: ONENTH_CLUSTER_CIDR, value: 10.244.0.0/16}
                   # Leave nf_conntrack_max alone, because containerized nodes share it with the host.
                   - {name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}
-            initContainers:
-              - {name: init, env: *settings}

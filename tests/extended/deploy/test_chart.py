@@ -38,20 +38,22 @@ def test_a_checkouts_chart_has_no_default_image() -> None:
 
 
 def test_observe_mode_only_reads() -> None:
-    """It has no init container, no API writes, and no probes, which would reach kube-proxy."""
+    """It has no writable sysctls, no API writes, and no probes, which would reach kube-proxy."""
     objects = template("observe=true")
     spec = pod_template(objects)["spec"]
     (container,) = spec["containers"]
     verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
 
     assert (container["args"], verbs) == (["observe"], {"list", "watch"})
-    assert "initContainers" not in spec
+    assert "/proc/sys" not in str(spec)
     assert not container.keys() & {"ports", "startupProbe", "livenessProbe", "readinessProbe"}
 
 
-def test_without_the_init_container_the_agent_leaves_conntrack_alone() -> None:
-    variables = settings(template("sysctls.enabled=false"))
+def test_with_sysctls_disabled_the_agent_leaves_them_alone() -> None:
+    objects = template("sysctls.enabled=false")
+    variables = settings(objects)
 
+    assert "/proc/sys" not in str(pod_template(objects))
     assert [value for name, value in variables.items() if "CONNTRACK" in name] == ["0", "0s", "0s"]
 
 
@@ -161,7 +163,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
         "registry.example/onenth:v9", "Always",
     )  # fmt: skip
     assert container["resources"] == {
-        "requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "256Mi"},
+        "requests": {"cpu": "100m", "memory": "96Mi"}, "limits": {"memory": "256Mi"},
     }  # fmt: skip
     (term,) = spec["affinity"]["nodeAffinity"][AFFINITY.split(".")[2]]["nodeSelectorTerms"]
     assert term["matchExpressions"][0] == {"key": "pool", "operator": "Exists"}

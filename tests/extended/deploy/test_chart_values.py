@@ -197,10 +197,10 @@ def test_resource_limits_can_be_set_to_null() -> None:
     (agent,) = pod_template("resources: {limits: null}")["spec"]["containers"]
 
     assert agent["resources"].get("limits") is None
-    assert agent["resources"]["requests"] == {"cpu": "100m", "memory": "128Mi"}
+    assert agent["resources"]["requests"] == {"cpu": "100m", "memory": "96Mi"}
 
 
-def test_image_resources_env_and_mounts_apply_to_both_containers() -> None:
+def test_image_resources_env_and_mounts_apply_to_the_agent() -> None:
     digest = "sha256:" + "5e" * 32
     spec = pod_template(f"""
         image: {{tag: v9, digest: "{digest}"}}
@@ -211,11 +211,11 @@ def test_image_resources_env_and_mounts_apply_to_both_containers() -> None:
     """)["spec"]
 
     assert spec["volumes"][-1] == {"name": "config", "configMap": {"name": "kube-proxy"}}
-    for container in spec["initContainers"] + spec["containers"]:
-        assert container["image"] == f"onenth:v9@{digest}"
-        assert container["resources"]["limits"] == {"memory": "1Gi"}
-        assert container["env"][-1] == {"name": "NO_PROXY", "value": ".internal"}
-        assert container["volumeMounts"][-1] == {"name": "config", "mountPath": "/config"}
+    (container,) = spec["containers"]
+    assert container["image"] == f"onenth:v9@{digest}"
+    assert container["resources"]["limits"] == {"memory": "1Gi"}
+    assert container["env"][-1] == {"name": "NO_PROXY", "value": ".internal"}
+    assert container["volumeMounts"][-1] == {"name": "config", "mountPath": "/config"}
 
 
 def test_probes_and_security_contexts_can_be_changed_or_removed() -> None:

@@ -1,4 +1,4 @@
-"""The settings that the chart's containers end up with when they read kube-proxy's ConfigMap."""
+"""The settings that the chart's agent ends up with when it reads kube-proxy's ConfigMap."""
 
 import functools
 import tempfile
@@ -29,9 +29,9 @@ def render(values: str) -> dict[str, Any]:
     return helm.objects(values)
 
 
-def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedConfig:
-    """Load the configuration as a container would if the ConfigMap held these files."""
-    variables = helm.environment(render(REUSE + values), container)
+def load_in_pod(files: dict[str, str], values: str = "") -> LoadedConfig:
+    """Load the configuration as the agent would if the ConfigMap held these files."""
+    variables = helm.environment(render(REUSE + values))
     with tempfile.TemporaryDirectory() as volume, pytest.MonkeyPatch.context() as patch:
         for name, content in files.items():
             Path(volume, name).write_text(content, "utf-8")
@@ -40,7 +40,6 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
         return load("--config", variables["ONENTH_CONFIG"].replace("/var/lib/kube-proxy", volume))
 
 
-@pytest.mark.parametrize("container", ["init", "onenth"])
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
@@ -84,19 +83,17 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
         pytest.param("hostnameOverride: $(NODE_NAME)", LOCALHOST, id="placeholder-node-name"),
     ],
 )
-def test_the_file_determines_the_settings(
-    container: str, fields: str, expected: dict[str, str]
-) -> None:
-    assert load_in(container, kube_proxy_files(fields)).changed() == COMMON | expected
+def test_the_file_determines_the_settings(fields: str, expected: dict[str, str]) -> None:
+    assert load_in_pod(kube_proxy_files(fields)).changed() == COMMON | expected
 
 
 @pytest.mark.parametrize("fields", ["", KIND + "mode: iptables", MINIKUBE])
 def test_a_stock_file_causes_no_warnings(fields: str) -> None:
-    assert load_in("onenth", kube_proxy_files(fields)).ignored == []
+    assert load_in_pod(kube_proxy_files(fields)).ignored == []
 
 
 def test_the_ipv6_bind_address_is_not_mistaken_for_the_node_ip() -> None:
-    config = load_in("onenth", kube_proxy_files(node_ip="2001:db8::1")).config
+    config = load_in_pod(kube_proxy_files(node_ip="2001:db8::1")).config
 
     assert (config.bind_address, config.node_ips) == ("::", ())
 
@@ -123,7 +120,7 @@ def test_the_ipv6_bind_address_is_not_mistaken_for_the_node_ip() -> None:
 def test_the_chart_overrides_the_file_with_a_warning(
     values: str, key: str, in_file: str, override: str
 ) -> None:
-    loaded = load_in("onenth", kube_proxy_files(f"{key}: {in_file}"), values)
+    loaded = load_in_pod(kube_proxy_files(f"{key}: {in_file}"), values)
 
     assert (key, override.partition("=")[2], "env") in loaded.describe()
     assert loaded.ignored == [f"{key}: {in_file} (file): overridden by {override}"]
@@ -132,7 +129,7 @@ def test_the_chart_overrides_the_file_with_a_warning(
 def test_source_hash_is_accepted_if_the_file_selects_nftables() -> None:
     files = kube_proxy_files(KIND + "mode: nftables")
 
-    assert load_in("onenth", files, "algorithm: source-hash").config.algorithm == "source-hash"
+    assert load_in_pod(files, "algorithm: source-hash").config.algorithm == "source-hash"
 
 
 @pytest.mark.parametrize(
@@ -168,13 +165,12 @@ def test_the_notes_warn_only_if_nothing_locates_the_api_server(values: str, *, w
     assert ("WARNING" in out.partition("NOTES:")[2]) is warns
 
 
-@pytest.mark.parametrize("container", ["init", "onenth"])
-def test_values_close_what_kube_proxys_configuration_leaves_open(container: str) -> None:
+def test_values_close_what_kube_proxys_configuration_leaves_open() -> None:
     values = """settings:
       ONENTH_ALLOWED_EXTERNAL_IPS: none
       ONENTH_IPTABLES_LOCALHOST_NODEPORTS: false
     """
-    config = load_in(container, kube_proxy_files(), values).config
+    config = load_in_pod(kube_proxy_files(), values).config
 
     assert config.allowed_external_ips == ("none",)
     assert not config.iptables.localhost_node_ports

@@ -17,6 +17,7 @@ from tests.support.paths import DEPLOY
 
 if TYPE_CHECKING:
     from agent.proxy.config.settings import Config
+from tests.support.netns.pod_sandbox import SYSCTL_MOUNT
 
 OVERLAYS = ("base", "overlays/kind", "overlays/minikube")
 
@@ -86,24 +87,29 @@ def conntrack_settings(directory: str) -> tuple[float, float, float]:
     ("directory", "per_core"),
     [("base", 32768), ("overlays/kind", 0), ("overlays/minikube", 0)],
 )
-def test_an_init_container_writes_kube_proxys_kernel_settings(
-    directory: str, per_core: int
-) -> None:
+def test_the_agent_writes_kube_proxys_kernel_settings(directory: str, per_core: int) -> None:
     """The expected conntrack settings are kube-proxy's defaults, with one exception.
 
     kind and minikube nodes are containers that share the host's conntrack table, so their overlays
     set the per-core maximum to 0, which leaves the table's size alone.
     """
-    (init,) = pod_spec(directory)["initContainers"]
-    assert (init["args"], init["securityContext"]["privileged"]) == (["init"], True)
-    assert init["env"] == agent_container(directory)["env"]
     assert conntrack_settings(directory) == (per_core, 86400, 3600)
 
 
 def test_image_tags_match_the_package_version() -> None:
-    spec = pod_spec("base")
-    images = {entry["image"] for entry in (*spec["initContainers"], *spec["containers"])}
-    assert images == {f"onenth:{__version__}"}
+    assert agent_container("base")["image"] == f"onenth:{__version__}"
+
+
+@pytest.mark.parametrize("directory", OVERLAYS)
+def test_a_mount_of_the_network_sysctls_takes_the_place_of_an_init_container(
+    directory: str,
+) -> None:
+    spec = pod_spec(directory)
+    (volume,) = (each for each in spec["volumes"] if each["hostPath"]["path"] == "/proc/sys/net")
+
+    mounts = agent_container(directory)["volumeMounts"]
+    assert {"name": volume["name"], "mountPath": SYSCTL_MOUNT} in mounts
+    assert "initContainers" not in spec
 
 
 @pytest.mark.parametrize("directory", OVERLAYS)
@@ -177,10 +183,12 @@ def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
     agent = agent_container("base")
 
     assert cleanup["args"] == ["cleanup", "--kube-proxy-metrics-port=10249"]
-    for key in ("image", "securityContext", "volumeMounts"):
+    for key in ("image", "securityContext"):
         assert cleanup[key] == agent[key]
-    for key in ("hostNetwork", "nodeSelector", "tolerations", "securityContext", "volumes"):
+    assert cleanup["volumeMounts"] == agent["volumeMounts"][:1]  # the lock, but not the sysctls
+    for key in ("hostNetwork", "nodeSelector", "tolerations", "securityContext"):
         assert spec[key] == agents[key]
+    assert spec["volumes"] == agents["volumes"][:1]
     assert done["image"] == agent["image"]
     assert done["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 

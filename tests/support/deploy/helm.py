@@ -57,15 +57,15 @@ def objects(values: str, chart: Path = CHART) -> dict[str, Any]:
     return {f"{obj['kind']}/{obj['metadata']['name']}": obj for obj in documents if obj}
 
 
-def environment(rendered: dict[str, Any], container: str = "onenth") -> dict[str, str]:
-    """Return the environment variables that a DaemonSet container gets on the test node ``NODE``.
+def environment(rendered: dict[str, Any]) -> dict[str, str]:
+    """Return the environment variables that the agent's container gets on the test node ``NODE``.
 
     ``rendered`` is the rendered chart, as returned by ``objects``.
     """
     pod = rendered["DaemonSet/onenth"]["spec"]["template"]["spec"]
-    containers = {spec["name"]: spec for spec in pod.get("initContainers", []) + pod["containers"]}
+    (container,) = pod["containers"]
     # A variable without a literal value gets the node's name from the downward API.
-    return {item["name"]: item.get("value", NODE) for item in containers[container]["env"]}
+    return {item["name"]: item.get("value", NODE) for item in container["env"]}
 
 
 def monitoring_crd(kind: str) -> str:

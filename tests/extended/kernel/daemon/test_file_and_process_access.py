@@ -43,7 +43,8 @@ KERNEL_FILES = re.compile(
     r"|/proc/net/psched"  # pyroute2 reads it when it is imported
     r"|/proc/sys/net/(netfilter/nf_conntrack_\w+|ipv4/(conf/\w+/route_localnet|ip_local_\w+))"
     r"|/proc/sys/net/bridge/bridge-nf-call-ip6?tables"
-    r"|/sys/module/(nf_conntrack/parameters/hashsize|xt_recent/parameters/ip_list_tot)"
+    r"|/proc/sys/net/ipv[46]/neigh/default/gc_thresh3"
+    r"|/sys/module/xt_recent/parameters/ip_list_tot"
 )
 WRITABLE_FILES = re.compile(
     r"/proc/sys/net/(netfilter/nf_conntrack_tcp_timeout_\w+|ipv4/conf/all/\w+)"

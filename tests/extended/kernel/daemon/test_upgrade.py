@@ -92,8 +92,9 @@ class Node(contextlib.ExitStack):
         self.values |= {"clusterCIDR": "", "settings": {"ONENTH_CONFIG": str(file)}}
 
     def start(self, tree: Path) -> RunningAgent:
-        """Run a tree's init container and agent, as its chart configures them."""
-        self._run(tree, "init")
+        """Run a tree's agent and any init container, as its chart configures them."""
+        if tree != ROOT:
+            self._run(tree, "init")
         agent = RunningAgent(
             self.testbed.node, self.directory, self.api, backend="", node="",
             environment=self._environment(tree), new_interpreter=True, allow_external_ips=False,

@@ -10,8 +10,6 @@ from agent.proxy.conntrack.settings import apply_conntrack
 from tests.support.conntrack_settings import NO_CONNTRACK_SETTINGS
 
 if TYPE_CHECKING:
-    import pytest
-
     from agent.diagnostics.testbed.namespaces import Namespace
 
 
@@ -27,15 +25,14 @@ def test_sysctl_is_written_only_in_the_current_namespace(namespace: Namespace) -
 
 
 def test_conntrack_table_size_cannot_be_set_outside_the_initial_namespace(
-    namespace: Namespace, monkeypatch: pytest.MonkeyPatch
+    namespace: Namespace,
 ) -> None:
     """Host-wide size settings are reported as refused, but per-namespace timeouts still work."""
-    # Root could change the host's real hash size even from this namespace, so use a bogus path.
-    monkeypatch.setattr("agent.proxy.conntrack.settings.HASH_SIZE", "/nonexistent/hashsize")
     size = Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text(encoding="ascii")
+    buckets = read_int("net/netfilter/nf_conntrack_buckets") or 0
     settings = dataclasses.replace(
         NO_CONNTRACK_SETTINGS,
-        max_per_core=int(size) // (os.cpu_count() or 1) + 1,
+        max_per_core=max(int(size), 4 * buckets + 4) // (os.cpu_count() or 1) + 1,
         tcp_established_timeout=500_000,
         udp_timeout=30,
     )
@@ -46,7 +43,7 @@ def test_conntrack_table_size_cannot_be_set_outside_the_initial_namespace(
         for outcome in outcomes
     ] == [
         ("nf_conntrack_max", "refused", True),
-        ("hashsize", "refused", True),
+        ("nf_conntrack_buckets", "refused", True),
         ("nf_conntrack_tcp_timeout_established", "written", False),
         ("nf_conntrack_udp_timeout", "kept", False),
     ]

@@ -36,6 +36,7 @@ CORES = os.sysconf("SC_NPROCESSORS_ONLN")
 WITH_FAKE_GLOBALS = """
 mount --bind "$0/max" /proc/sys/net/netfilter/nf_conntrack_max
 mount --bind "$0/hashsize" /sys/module/nf_conntrack/parameters/hashsize
+mount --bind "$0/hashsize" /proc/sys/net/netfilter/nf_conntrack_buckets
 exec "$@"
 """
 

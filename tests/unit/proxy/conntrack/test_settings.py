@@ -18,12 +18,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CONNTRACK_MAX = "net/netfilter/nf_conntrack_max"
-HASH_SIZE = "hashsize"
+HASH_SIZE = "net/netfilter/nf_conntrack_buckets"
 
 
 @pytest.fixture(autouse=True)
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr("agent.proxy.conntrack.settings.HASH_SIZE", HASH_SIZE)
     return redirect_sysctls(tmp_path, monkeypatch)
 
 
