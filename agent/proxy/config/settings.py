@@ -315,8 +315,8 @@ class Config:
         "--nodeport-addresses",
         "Node IPs on which to serve node ports: any combination of CIDRs, `primary` (the node's "
         "main IP in each family), `localhost` and `all`. Default: `all`, or `primary` in nftables "
-        "mode. For 127.0.0.1, see `iptables.localhostNodePorts`. Listing only one family's CIDRs "
-        "leaves the other unrestricted. New IPs are picked up within `iptables.syncPeriod`.",
+        "mode. For 127.0.0.1, see `iptables.localhostNodePorts`. An unlisted IP family is "
+        "closed, except in kube-proxy's file. New IPs are picked up within `iptables.syncPeriod`.",
         type=cidrs_and_keywords(PRIMARY, LOCALHOST, ALL),
     )
     allowed_external_ips: tuple[str, ...] = setting(

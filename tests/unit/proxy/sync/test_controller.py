@@ -113,7 +113,7 @@ def test_node_config_is_reported_even_if_the_node_does_not_change_it() -> None:
     harness.list_all()
     views = {view.family: view.node_port_ips for (view,) in harness.notes.of(NodeConfigChanged)}
 
-    assert views == {V4: ("192.0.2.10",), V6: None}
+    assert views == {V4: ("192.0.2.10",), V6: ()}
 
 
 # Service and EndpointSlice changes --------------------------------------------------------
