@@ -29,7 +29,7 @@ from agent.proxy.state.model import Algorithm
 from agent.proxy.state.node import KernelFacts, NodeSettings
 from agent.proxy.state.store import Store
 from agent.proxy.sync.controller import Controller
-from agent.proxy.sync.events import AbandonedAddresses, FailoverChecked
+from agent.proxy.sync.events import FailoverChecked
 from agent.proxy.sync.family_loop import FamilyLoop
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
@@ -131,7 +131,7 @@ class InProcessController:
             scheduler=SyncScheduler(SyncPeriods(0.0, audit_period=_NEVER), time.monotonic),
             triggers=PendingTriggerTimes(time.time()),
             takeover=Takeover(FakeLeftovers()),
-            find_abandoned=lambda _wanted: AbandonedAddresses(frozenset(), frozenset()),
+            find_abandoned=lambda _wanted: frozenset(),
             foreign_commits=lambda: None,
             report=self._report,
             clock=time.monotonic,

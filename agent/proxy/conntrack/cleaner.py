@@ -132,8 +132,8 @@ class UntranslatedCleaner(Cleaner):
     The rules may have been missing without the agent seeing it, if another program flushed them and
     then restored its own copy. The kernel filters this dump, so it is cheap enough to repeat.
 
-    If that may have happened, a UDP flow that something else has answered, such as a server on the
-    node, is deleted too. It would stay with that server for as long as the client keeps sending.
+    If that may have happened, a UDP flow that a server on the node has answered is deleted too. It
+    would stay with that server for as long as the client keeps sending.
     """
 
     _checks_disturbances = True
@@ -154,7 +154,9 @@ class UntranslatedCleaner(Cleaner):
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at(entry.protocol, entry.destination)
             # An external IP can also be its own endpoint, which needs no translation.
-            return destination is not None and not destination.serves(entry.endpoint)
+            if destination is None or destination.serves(entry.endpoint):
+                return False
+            return not works_without_dnat(entry, current)
 
         if not current.services():
             return
@@ -215,6 +217,20 @@ class UnansweredCleaner(Cleaner):
             )
             for batch in itertools.batched(without_data, _BATCH_SIZE, strict=False):
                 yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
+
+
+def works_without_dnat(entry: ConntrackEntry, current: Destinations) -> bool:
+    """Return whether a UDP flow to a Service's address gets replies without the Service's rules.
+
+    An administrator may have exempted it, so that it reaches the real load balancer, or the entry
+    may be another program's view of it, in a conntrack zone of its own. Deleting it would end the
+    session. That doesn't apply to a server on the node, which may have answered in the Service's
+    place. If that flow is exempt, its next packet recreates the same entry.
+    """
+    if entry.protocol != "udp" or entry.endpoint != entry.destination:
+        return False
+    is_on_node = entry.destination[0] in current.node_ips and conntrack.is_in_default_zone(entry)
+    return conntrack.is_established(entry) and not is_on_node
 
 
 def with_protocol(

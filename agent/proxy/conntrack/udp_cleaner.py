@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import is_loopback
 from agent.linux import conntrack
-from agent.proxy.conntrack.cleaner import Cleaner, with_protocol
+from agent.proxy.conntrack.cleaner import Cleaner, with_protocol, works_without_dnat
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import NodeConfigChanged
 
@@ -36,12 +36,15 @@ class UdpCleaner(Cleaner):
 
     A flow to a Service port is stale unless it leads to a ready or serving endpoint. Traffic
     policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
-    cluster IP is stale. A flow to any other address may have been translated by another program, so
-    it is only stale if it leads to an endpoint that a Service has just had at that address, or had
-    there in the rules that the agent found when it started. That includes a node port on an IP that
-    has stopped serving node ports. A flow to a load balancer IP is also stale if the Service's
-    source ranges deny its client. After a repair, so is an unanswered flow that has missed its
-    masquerading, because it began while another program had emptied POSTROUTING.
+    cluster IP is stale. A flow to any other address, or in another conntrack zone, may have been
+    translated by another program, so it is only stale if it leads to an endpoint that a Service has
+    just had at that address. That includes a node port on an IP that has stopped serving node
+    ports. But all translated flows to an abandoned address are stale, because the old rules don't
+    name the pods that were draining.
+
+    A flow to a load balancer IP is also stale if the Service's source ranges deny its client. After
+    a repair, so is an unanswered flow that has missed its masquerading, because it began while
+    another program had emptied POSTROUTING.
 
     An ejected node may be back in seconds, so flows to it are kept unless their Service is at
     ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
@@ -67,40 +70,34 @@ class UdpCleaner(Cleaner):
         self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
     ) -> Iterator[Sequence[ConntrackEntry]]:
         changes = [change for event in events for change in event.changes]
-        abandoned = [event.abandoned for event in events if event.abandoned]
-        former_at: dict[SocketAddress, list[PortEndpoints]] = defaultdict(list)
-        for port in with_protocol((port for change in changes for port in change.before), "udp"):
-            for address in port.port.socket_addresses:
-                former_at[address].append(port)
-
+        former = _FormerAddresses(changes, events)
         is_after_repair = any(event.is_repair for event in events)
         firewall = _Firewall(family, self._node_ip.get(family, ""))
 
-        def had_endpoint(address: SocketAddress, endpoint: tuple[str, int]) -> bool:
-            return any(port.serves(endpoint) for port in former_at.get(address, ())) or any(
-                address in addresses and endpoint[0] in ips for addresses, ips in abandoned
-            )
-
         def is_stale(entry: ConntrackEntry) -> bool:
             ip, port = entry.destination
-            if destination := current.at("udp", entry.destination):
-                if not destination.serving and ip in current.node_ips:
-                    # An external IP without endpoints has no DNAT rule, so a node port applies.
-                    destination = current.at("udp", ("", port)) or destination
-                is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
-                is_denied = firewall.denies(entry, destination.port)
-                is_stuck = is_after_repair and _lacks_snat(entry, destination)
-                return is_ejected or is_denied or is_stuck or not destination.serves(entry.endpoint)
             is_translated = entry.endpoint != entry.destination
-            if current.is_cluster_ip(ip):
-                return is_translated
-            return (
-                had_endpoint(("udp", ip, port), entry.endpoint)
-                or (is_translated and had_endpoint(("udp", "", port), entry.endpoint))
-                or (is_translated and _uses_node_port_on_closed_ip(entry, current))
-            )
+            destination = current.at("udp", entry.destination)
+            if destination is None:
+                return is_translated and (
+                    (current.is_cluster_ip(ip) and conntrack.is_in_default_zone(entry))
+                    or former.had_endpoint(entry)
+                    or former.is_abandoned(entry, current)
+                    or _uses_node_port_on_closed_ip(entry, current)
+                )
 
-        if not (current.services() or former_at or abandoned):
+            if not destination.serving and ip in current.node_ips:
+                # An external IP without endpoints has no DNAT rule, so a node port applies.
+                destination = current.at("udp", ("", port)) or destination
+            if destination.serves(entry.endpoint):
+                is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
+                is_stuck = is_after_repair and _lacks_snat(entry, destination)
+                return is_ejected or is_stuck or firewall.denies(entry, destination.port)
+            if is_translated:
+                return conntrack.is_in_default_zone(entry) or former.had_endpoint(entry)
+            return not works_without_dnat(entry, current)
+
+        if not (current.services() or former):
             return
         # After a failure, the changes may be incomplete.
         if self.is_failing(family.value) or any(event.is_restored for event in events):
@@ -133,6 +130,32 @@ class UdpCleaner(Cleaner):
     def _moves(self, destination: PortEndpoints) -> bool:
         port = destination.port
         return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
+
+
+class _FormerAddresses:
+    """The UDP addresses that had rules before some syncs. False if there were none."""
+
+    def __init__(
+        self, changes: Sequence[DestinationChange], events: Sequence[DestinationsChanged]
+    ) -> None:
+        self._abandoned = {address for event in events for address in event.abandoned}
+        self._ports: dict[SocketAddress, list[PortEndpoints]] = defaultdict(list)
+        for port in with_protocol((port for change in changes for port in change.before), "udp"):
+            for address in port.port.socket_addresses:
+                self._ports[address].append(port)
+
+    def __bool__(self) -> bool:
+        return bool(self._abandoned or self._ports)
+
+    def had_endpoint(self, entry: ConntrackEntry) -> bool:
+        ip, number = entry.destination
+        ports = (self._ports.get(("udp", address, number), ()) for address in (ip, ""))
+        return any(port.serves(entry.endpoint) for port in itertools.chain(*ports))
+
+    def is_abandoned(self, entry: ConntrackEntry, current: Destinations) -> bool:
+        ip, number = entry.destination
+        addresses = (ip, "") if ip in current.node_ips or is_loopback(ip) else (ip,)
+        return any(("udp", address, number) in self._abandoned for address in addresses)
 
 
 class _SourceRanges:

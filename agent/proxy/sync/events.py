@@ -181,13 +181,6 @@ class DestinationsChanging(NamedTuple):
     changes: Sequence[DestinationChange]
 
 
-class AbandonedAddresses(NamedTuple):
-    """The UDP addresses in the rules at startup that no Service has, and their endpoints' IPs."""
-
-    addresses: frozenset[SocketAddress]
-    endpoint_ips: frozenset[str]
-
-
 class DestinationsChanged(NamedTuple):
     """A sync has applied ``changes``, node port IPs have changed, or ``is_disturbed`` is set."""
 
@@ -199,8 +192,9 @@ class DestinationsChanged(NamedTuple):
     is_restored: bool = False
     #: Whether another program may have removed the rules and put them back, which leaves no drift.
     is_disturbed: bool = False
-    #: The addresses whose earlier rules have just been removed. Implies ``is_restored``.
-    abandoned: AbandonedAddresses | None = None
+    #: The UDP addresses that no Service has, and whose old rules have just been removed. Implies
+    #: ``is_restored``.
+    abandoned: frozenset[SocketAddress] = frozenset()
     #: Whether this sync has reverted another program's change. Implies ``is_restored``.
     is_repair: bool = False
 

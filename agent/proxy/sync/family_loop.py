@@ -53,7 +53,7 @@ class FamilyLoop:
     scheduler: SyncScheduler
     triggers: PendingTriggerTimes
     takeover: Takeover
-    find_abandoned: Callable[[AbstractSet[SocketAddress]], events.AbandonedAddresses]
+    find_abandoned: Callable[[AbstractSet[SocketAddress]], frozenset[SocketAddress]]
     foreign_commits: Callable[[], int | None]
     report: events.ReportEvent
     clock: Callable[[], float]
@@ -68,7 +68,9 @@ class FamilyLoop:
         self._audit: Iterator[None] | None = None  # the remaining slices of the running audit
         self._has_failed_audit = False
         self._has_begun_ejecting = False
-        self._abandoned: events.AbandonedAddresses | None = None
+        #: The abandoned addresses that the current sync removes, and those that the first one did.
+        self._abandoned: frozenset[SocketAddress] = frozenset()
+        self._first_abandoned: frozenset[SocketAddress] = frozenset()
         self._commits_seen: int | None = None
 
     @property
@@ -147,6 +149,7 @@ class FamilyLoop:
         is_first = not self.is_synced
         if is_first:
             self._commits_seen = self.foreign_commits()
+        if is_first or (is_repair and full):  # another program may have restored old rules
             self._note_abandoned(pending)
         try:
             result = self.syncer.sync(self.store)
@@ -163,8 +166,9 @@ class FamilyLoop:
         if not self.takeover.started:
             self._take_over()
 
-        abandoned = self._abandoned if is_first else None
-        self._publish_destinations(pending, abandoned, is_full=full, is_repair=is_repair)
+        if is_first:
+            self._first_abandoned = self._abandoned
+        self._publish_destinations(pending, is_full=full, is_repair=is_repair)
         seconds = self.clock() - started
         changed = [change.service for change in pending.changes]
         triggers = self.triggers.take(trigger_count)
@@ -175,23 +179,16 @@ class FamilyLoop:
             self._report_request()
 
     def _note_abandoned(self, pending: PendingChanges) -> None:
-        """Remember the addresses that the first sync will remove, or that a failed attempt did."""
-        ports = (destination.port for change in pending.changes for destination in change.after)
+        """Remember the addresses that this sync will remove, or that a failed attempt did."""
+        new = (destination for change in pending.changes for destination in change.after)
+        ports = (destination.port for destination in (*self.destinations, *new))
         udp_ports = (port for port in ports if port.protocol == "udp")
-        addresses, ips = self.find_abandoned(
+        self._abandoned |= self.find_abandoned(
             {address for port in udp_ports for address in port.socket_addresses}
         )
-        if earlier := self._abandoned:
-            addresses, ips = addresses | earlier.addresses, ips | earlier.endpoint_ips
-        self._abandoned = events.AbandonedAddresses(addresses, ips) if addresses else None
 
     def _publish_destinations(
-        self,
-        pending: PendingChanges,
-        abandoned: events.AbandonedAddresses | None,
-        *,
-        is_full: bool,
-        is_repair: bool,
+        self, pending: PendingChanges, *, is_full: bool, is_repair: bool
     ) -> None:
         """Pass the new endpoints to conntrack cleanup and failover, once they are in the rules.
 
@@ -203,6 +200,7 @@ class FamilyLoop:
         changes = self.destinations.apply(pending)
         self.destinations.quarantined = quarantined
         self._has_begun_ejecting = False
+        abandoned, self._abandoned = self._abandoned, frozenset()
         self.report(
             events.DestinationsChanged(
                 self.name,
@@ -281,11 +279,11 @@ class FamilyLoop:
 
     def _update_conflict(self) -> None:
         """Report when a conflict with another proxy starts or ends. Runs once per sync period."""
-        if self._take_over() and self._abandoned:
+        if self._take_over() and (abandoned := self._first_abandoned):
             # Until now, the previous rules have recreated any flows that were deleted.
             self.report(
                 events.DestinationsChanged(
-                    self.name, self.destinations, (), is_restored=True, abandoned=self._abandoned
+                    self.name, self.destinations, (), is_restored=True, abandoned=abandoned
                 )
             )
         returned = self.takeover.returned

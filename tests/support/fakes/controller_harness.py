@@ -16,7 +16,7 @@ from agent.proxy.state.endpoint_slices import PendingTriggerTimes
 from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.proxy.state.store import Store
 from agent.proxy.sync.controller import Controller
-from agent.proxy.sync.events import AbandonedAddresses, ObjectChecked
+from agent.proxy.sync.events import ObjectChecked
 from agent.proxy.sync.family_loop import FamilyLoop
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
@@ -120,7 +120,7 @@ class ControllerHarness:
         self.notes: Any = RecordedEvents()
         self.kernels = {family: FakeKernel(family) for family in Family}
         self.leftovers = {family: FakeLeftovers() for family in Family}
-        self.abandoned = AbandonedAddresses(frozenset(), frozenset())
+        self.abandoned = frozenset()
         self.foreign_commits: int | None = 0
         self.queued: list[Event | WorkerEvent] = []
         self.settings = NodeSettings(name=NODE, **settings)

@@ -68,10 +68,39 @@ def test_ready_or_serving_endpoints_keep_their_flows_whatever_the_traffic_policy
     assert node.keeps((CLUSTER_IP, (A, 8080))) is is_kept
 
 
-def test_a_flow_without_dnat_is_deleted(node: Node) -> None:
-    node.put(A)
+def insert(node: Node, flow: Flow, *options: str) -> None:
+    (ip, port), (endpoint_ip, endpoint_port) = flow
+    request = f"-s 172.16.0.1 --sport 5000 -d {ip} --dport {port}"
+    reply = f"-r {endpoint_ip} --reply-port-src {endpoint_port} -q 172.16.0.1 --reply-port-dst 5000"
+    node.namespace.run([*f"conntrack -I -p udp -t 600 {request} {reply}".split(), *options])
 
-    assert not node.keeps((CLUSTER_IP, CLUSTER_IP))
+
+@pytest.mark.parametrize("to", ADDRESSES)
+def test_an_unanswered_flow_without_dnat_is_deleted(node: Node, to: Address) -> None:
+    node.put(A, **EXPOSED)
+    insert(node, (to, to))
+    node.namespace.call(node.cleaner.step)
+
+    assert not flows(node.namespace, "-p", "udp")
+
+
+@pytest.mark.parametrize("to", ADDRESSES)
+def test_an_answered_flow_without_dnat_is_kept_unless_the_node_answered(node, to):
+    node.put(A, **EXPOSED)
+
+    assert node.keeps((to, to)) is (to != NODE_PORT)
+
+
+@pytest.mark.parametrize(
+    ("leads_to", "is_kept"), [(NODE_PORT, True), (("172.17.0.2", 53), True), ((B, 8080), False)]
+)
+def test_another_zone_only_loses_the_flows_to_a_former_endpoint(node, leads_to, is_kept):
+    node.put(A, B, **EXPOSED)
+    node.put(A, **EXPOSED)
+    insert(node, (NODE_PORT, leads_to), "--zone", "5", "-u", "SEEN_REPLY")
+    node.namespace.call(node.cleaner.step)
+
+    assert bool(flows(node.namespace, "-p", "udp")) is is_kept
 
 
 @pytest.mark.parametrize("to", [("10.96.0.9", 80), (NODE_IP, 80), ("192.0.2.3", 30080)])

@@ -92,7 +92,9 @@ def test_only_flows_to_addresses_that_were_removed_while_no_proxy_ran_are_delete
                 add_flow(host, 5000 + 10 * number + index, address, (f"{pods}{number}", 8080))
         add_flow(host, 6000, (f"{services}2", 53), (f"{pods}2", 8080))  # still valid
         add_flow(host, 6001, (node_ip, 5353), (f"{pods}1", 8080))  # a host port
-        add_flow(host, 6002, (f"{externals}10", 53), (f"{pods}77", 8080))  # another program's DNAT
+        add_flow(host, 6002, (f"{externals}99", 30010 + offset), (f"{pods}1", 8080))  # not the node
+        for index, address in enumerate([(f"{externals}10", 53), (node_ip, 30010 + offset)]):
+            add_flow(host, 5100 + index, address, (f"{pods}77", 8080))  # a pod that was draining
     agent = host.agent(backend=current).start()
 
     kept = [{6000, 6001, 6002}] * 2
@@ -128,6 +130,25 @@ def test_a_flow_from_a_flush_that_another_program_undid_is_deleted(host, backend
     until(lambda: not untranslated(), what=agent.recent_log)
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_flow_that_began_on_a_restored_copy_of_a_deleted_services_rules_is_deleted(host, backend):
+    put_remote_dns(host)
+    agent = host.agent("--iptables-sync-period=1s", backend=backend).start()
+    saved = host.directory / "saved"
+    save, restore = f"iptables-{backend}-save -t nat", f"iptables-{backend}-restore"
+    if backend == NFTABLES:
+        save, restore = "echo delete table ip onenth; nft list table ip onenth", "nft -f -"
+    host.namespace.run(["bash", "-c", f"({save}) >{saved}"])
+    add_flow(host, 5000, ("10.97.0.1", 53), ("10.64.0.1", 8080))
+    host.api.delete("Service", "dns")
+    until(lambda: not client_ports(host, "ipv4"), what=agent.recent_log)
+
+    add_flow(host, 5001, ("10.97.0.1", 53), ("10.64.0.1", 8080))
+    host.namespace.run(["bash", "-c", f"{restore} <{saved}"])
+
+    until(lambda: not client_ports(host, "ipv4"), what=agent.recent_log)
+
+
 def put_remote_dns(host):
     ports = [port(53, protocol="UDP", node_port=30053)]
     remote = endpoint("10.64.0.1", "another-node")
@@ -138,16 +159,19 @@ def put_remote_dns(host):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_udp_flow_that_a_server_on_the_node_answered_meanwhile_is_deleted(host, backend):
+def test_an_answered_udp_flow_is_only_deleted_if_its_server_is_on_the_node(host, backend):
     """Any commit may have been such a flush."""
     put_remote_dns(host)
     agent = host.agent("--iptables-sync-period=1s", backend=backend).start()
     until(lambda: agent.metric(SCANS, ip_family="IPv4"))  # that of the first sync
     node_port = NODE_IPS["ipv4"], 30053
+    exempt = "10.97.0.1", 53
+    add_flows(host.namespace, exempt, exempt, 1)
     add_flows(host.namespace, node_port, node_port, 1)
     host.namespace.run(["nft", "add table ip theirs"])
 
-    until(lambda: not client_ports(host, "ipv4"), what=agent.recent_log)
+    until(lambda: not flows(host.namespace, "-d", node_port[0]), what=agent.recent_log)
+    assert flows(host.namespace, "-d", exempt[0])
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

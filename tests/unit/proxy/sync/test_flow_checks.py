@@ -5,11 +5,11 @@ from unittest import mock
 import pytest
 
 from agent.errors import ReadError
-from agent.proxy.sync.events import AbandonedAddresses, DestinationsChanged
+from agent.proxy.sync.events import DestinationsChanged
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness
 
-ABANDONED = AbandonedAddresses(frozenset([("udp", "10.96.0.9", 53)]), frozenset(["10.0.0.9"]))
+ABANDONED = frozenset([("udp", "10.96.0.9", 53)])
 
 
 def reported(harness):
