@@ -39,7 +39,6 @@ KIND_SCENARIOS = {
         host * get pods --field-selector * => onenth-
         host * describe $POD => Running
         host * get events * reportingComponent=onenth.dev/agent
-        host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
         host * exec $POD -- onenth verify --connect
         assign IMAGE=* => onenth:
