@@ -8,6 +8,7 @@ Finally, it kills a pod to compare two failover levels. With ``none``, a connect
 the dead pod fails. With ``retry``, the node sends the client's retransmitted SYN to another pod.
 """
 
+import math
 import os
 import re
 import signal
@@ -25,7 +26,6 @@ from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print
 from agent.diagnostics.testbed import testbed
 from agent.diagnostics.testbed.namespaces import Child, NamespaceError, Tally, is_in_user_namespace
 from agent.diagnostics.testbed.testbed import Pod, Testbed
-from agent.diagnostics.top.statistics import p_value
 from agent.linux import nftables_netlink
 from agent.linux.subprocess_runner import PYTHON_MODULE, python_environment
 from agent.linux.sysctl import TCP_BE_LIBERAL
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
 CLUSTER_IP = "10.96.0.10"
 PORT = 80
 NODE_PORT = 30080
-#: Significance level of the chi-square test. Correct random load balancing fails it once in a
-#: million runs.
-P_MIN = 0.000_001
+#: By how many standard deviations a pod's share may differ from 1/n. Correct random load balancing
+#: exceeds this in fewer than one in a million runs.
+MAX_DEVIATIONS = 5.5
 _NODE = "demo-node"
 _BAR_WIDTH = 30
 #: The failover step uses one Service per failover level. This maps the level, which is also the
@@ -230,10 +230,12 @@ class _Demo:
             bar = _bar(share, 1 / len(pods))
             click.echo(f"  {pod.name}  {bar} {answered:>5}  {share:5.1%}  (1/{len(pods)})")
 
-        probability = p_value(counts)
+        expected = 1 / len(pods)
+        margin = MAX_DEVIATIONS * math.sqrt(expected * (1 - expected) / count)
+        is_even = all(abs(answered / count - expected) <= margin for answered in counts)
         self._check(
-            f"all answered, and evenly distributed (chi-square test, p = {probability:.2f})",
-            passed=probability > P_MIN and sum(counts) == count,
+            f"all answered, and evenly distributed (within {100 * margin:.1f} points)",
+            passed=is_even and sum(counts) == count,
         )
 
     def _show_removal(self, pods: Sequence[Pod], count: int) -> None:

@@ -32,7 +32,6 @@ from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.top.meter import ConnectionMeter, Reading
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
-from agent.proxy.state.model import Algorithm
 from agent.text import in_namespace
 
 if TYPE_CHECKING:
@@ -43,23 +42,14 @@ if TYPE_CHECKING:
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
     "rate": lambda row: (-row.per_second, -row.total, row.service),
-    "established": lambda row: (-(row.established or 0), -row.per_second, row.service),
+    "established": lambda row: (-row.established, -row.per_second, row.service),
     "total": lambda row: (-row.total, row.service),
-    "p": lambda row: (row.p is None, row.p or 0.0, row.service),
-    "name": lambda row: (row.service, row.family, row.local),
+    "name": lambda row: (row.service, row.family),
 }
 #: Width of the SERVICE column, in characters.
 _NAME_WIDTH = 32
 #: How many failing Services are listed above the table.
 _MAX_FAILING = 5
-#: Labels for the SPLIT column, which says how connections are spread over a Service's endpoints.
-#: Keyed by load balancing algorithm, then by whether the spread is as even as expected. The second
-#: key is None if evenness can't be tested, for example because there are too few connections.
-_SPLIT_LABELS: dict[Algorithm, dict[bool | None, str]] = {
-    Algorithm.RANDOM: {True: "random", False: "NOT random", None: "too few"},
-    Algorithm.ROUND_ROBIN: {True: "in turn", False: "NOT even", None: "in turn"},
-    Algorithm.SOURCE_HASH: {None: "by source"},
-}
 #: The arguments of ``click.style`` for each kind of line.
 _STYLES: dict[str, dict[str, Any]] = {
     "": {},
@@ -90,7 +80,7 @@ def measure(meter: ConnectionMeter, order: str) -> Reading:
     """Take a reading, and sort its rows by ``order``, which is a key of ``SORT_KEYS``.
 
     Raises:
-        KernelError: The counters can't be read.
+        KernelError: The rules or conntrack can't be read.
     """
     reading = meter.read()
     reading.rows.sort(key=SORT_KEYS[order])
@@ -108,7 +98,7 @@ def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple
     failing = list(_failing_lines(screen.failing_services))
     yield from failing
     numbers = f"{'NEW/S':>7} {'TOTAL':>8} {'EST':>6} {'UNANS':>5}"
-    yield f"{'SERVICE':<{_NAME_WIDTH}} {numbers} {'p':>6} {'SPLIT':>10}", "bold"
+    yield f"{'SERVICE':<{_NAME_WIDTH}} {numbers} {'SHARE':>6} {'STATE':>10}", "bold"
     shown = len(failing) + 1
     for row in screen.rows:
         for line in _row_lines(row, endpoints=endpoints):
@@ -122,8 +112,6 @@ def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple
         yield f"none of {screen.hidden:,} Services matches the filter", "dim"
     elif not screen.rows:
         yield "no Service has endpoints here", "dim"
-    if screen.not_counted:
-        yield f"connections not counted: {screen.not_counted}"[:80], "dim"
 
 
 def _failing_lines(services: Sequence[FailingService]) -> Iterator[tuple[str, str]]:
@@ -136,25 +124,14 @@ def _failing_lines(services: Sequence[FailingService]) -> Iterator[tuple[str, st
 
 
 def _row_lines(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:
-    marks = [mark for mark, on in (("local", row.local), ("v6", row.family == "IPv6")) if on]
-    name = f"{row.service} ({', '.join(marks)})" if marks else row.service
-    p = _p_value_text(row.p)
-    split = _SPLIT_LABELS[row.algorithm][row.fair] if len(row.endpoints) > 1 else ""
+    name = f"{row.service} (v6)" if row.family == "IPv6" else row.service
     failure = _failure_label(row.endpoints)
-    style = "red" if failure or row.fair is False else ""
-    yield _format_line(name=name, counts=row, p=p, split=failure or split), style
+    yield _format_line(name, row, "", failure), "red" if failure else ""
 
-    if not endpoints:
-        return
-    for part in row.endpoints:
-        # Endpoint lines reuse two columns: "p" shows the endpoint's actual share of the connections
-        # instead of a p-value, and "SPLIT" shows its expected share.
-        percent = "" if part.proportion is None else f"{part.proportion:.1%}"
+    for part in row.endpoints if endpoints else ():
+        share = "" if part.proportion is None else f"{part.proportion:.1%}"
         failure = "ejected" if part.ejected else _failure_label([part])
-        line = _format_line(
-            f"  {part.endpoint}", counts=part, p=percent, split=failure or row.expected
-        )
-        yield line, "red" if failure else "dim"
+        yield _format_line(f"  {part.endpoint}", part, share, failure), "red" if failure else "dim"
 
 
 def _failure_label(endpoints: Sequence[EndpointRow]) -> str:
@@ -167,19 +144,12 @@ def _failure_label(endpoints: Sequence[EndpointRow]) -> str:
     return f"{ejected} ejected" if ejected else ""
 
 
-def _p_value_text(p: float | None) -> str:
-    if p is None:
-        return ""
-    return f"{p:.4f}" if p >= 0.0001 else "<.0001"
-
-
-def _format_line(name: str, counts: Row | EndpointRow, p: str, split: str) -> str:
+def _format_line(name: str, counts: Row | EndpointRow, share: str, state: str) -> str:
     if len(name) > _NAME_WIDTH:
         name = f"{name[:14]}…{name[-17:]}"
-    established = "-" if counts.established is None else counts.established
-    unanswered = "-" if counts.unanswered is None else counts.unanswered
-    numbers = f"{counts.per_second:>7.1f} {counts.total:>8} {established:>6} {unanswered:>5}"
-    return f"{name:<{_NAME_WIDTH}} {numbers} {p:>6} {split:>10}"
+    served = f"{counts.per_second:>7.1f} {counts.total:>8}"
+    current = f"{counts.established:>6} {counts.unanswered:>5}"
+    return f"{name:<{_NAME_WIDTH}} {served} {current} {share:>6} {state:>10}".rstrip()
 
 
 @click.command
@@ -203,14 +173,10 @@ def _format_line(name: str, counts: Row | EndpointRow, p: str, split: str) -> st
 @click.option("--filter", "pattern", default="", help="Filter Service ports by substring or glob.")
 @click.option("--endpoints/--no-endpoints", default=True, help="Show every endpoint.")
 @click.option(
-    "--connections/--no-connections",
-    default=True,
-    help="Count established and unanswered connections.",
-)
-@click.option(
-    "--since-start",
-    is_flag=True,
-    help="Count from now instead of from when the rules were written.",
+    "--max-idle",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Show at most N idle Service ports per IP family, which is faster.",
 )
 @click.option("--once", is_flag=True, help="Print one interval and exit.")
 @output_option
@@ -223,8 +189,7 @@ def top(
     namespace: str,
     pattern: str,
     endpoints: bool,
-    connections: bool,
-    since_start: bool,
+    max_idle: int | None,
     once: bool,
     output: str,
     family: str | None,
@@ -232,18 +197,16 @@ def top(
 ) -> None:
     """Watch how connections are distributed over endpoints.
 
-    New connections are read from the counters on onenth's rules. Established (EST)
-    and unanswered (UNANS) connections are read from conntrack.
+    NEW/S, TOTAL and SHARE count the connections that each endpoint served, according to conntrack.
+    TOTAL starts with those that it still holds: open ones, and those closed in the last 10 to
+    120 s. Longer intervals can therefore miss some. EST counts established connections, and UNANS
+    unanswered ones.
 
-    p is the probability that random load balancing would produce a distribution at least this
-    uneven. SPLIT shows "NOT random" if p is too small to be chance, given the number of Services.
-    It shows "in turn" or "NOT even" for round robin, "by source" for source-hash, and "too few"
-    below five connections per endpoint. With session affinity, p only counts new clients. SPLIT
-    also flags endpoints that refuse connections, are unresponsive, or were ejected because their
+    STATE flags endpoints that refuse connections, are unresponsive, or were ejected because their
     node is unreachable. Services at which connections failed in the last minute are listed first.
 
     Requires root. Without --once, -o json prints each update as one line. The exit status is 2 if
-    the counters cannot be read, or if onenth is not this node's Service proxy.
+    the rules or conntrack cannot be read, or if onenth is not this node's Service proxy.
 
     \b
     Example: onenth top -n shop --sort established
@@ -253,17 +216,11 @@ def top(
         raise click.UsageError("--interval 0 needs --once")
 
     families = (Family(family),) if family else tuple(Family)
-    with exit_on_read_error("counters"):
+    with exit_on_read_error("connections"):
         reader = detect_reader(default_config().with_backend(backend), SubprocessRunner())
         if isinstance(reader, Absence):
-            raise Failure(f"{reader}, and top only reads onenth's counters", EXIT_CANNOT_INSPECT)
-        meter = ConnectionMeter(
-            reader,
-            families,
-            with_conntrack=connections,
-            since_written=not since_start,
-            is_wanted=selector(pattern, namespace),
-        )
+            raise Failure(f"{reader}, and top only reads onenth's rules", EXIT_CANNOT_INSPECT)
+        meter = ConnectionMeter(reader, families, selector(pattern, namespace), max_idle)
         update = functools.partial(measure, meter, order)
 
         if output == "text" and not once:

@@ -13,7 +13,7 @@ import msgspec
 from agent.proxy.state.model import Algorithm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
 
 class Absence(enum.StrEnum):
@@ -74,19 +74,17 @@ class EndpointRule(NamedTuple):
         endpoint: ``ip:port``.
         probability: The fraction of arriving connections that the rule matches. None for a session
             affinity rule, which matches returning clients.
-        packets: The rule's counter.
     """
 
     endpoint: str
     probability: Fraction | None
-    packets: int
 
 
 def shares(rules: Iterable[EndpointRule]) -> dict[str, str]:
     """Map each endpoint that a new client can reach to its share, such as ``1/3``."""
     totals: dict[str, Fraction] = {}
     remaining = Fraction(1)
-    for endpoint, probability, _ in rules:
+    for endpoint, probability in rules:
         if probability and remaining:
             share = remaining * probability
             remaining -= share
@@ -97,13 +95,3 @@ def shares(rules: Iterable[EndpointRule]) -> dict[str, str]:
 def has_affinity(rules: Iterable[EndpointRule]) -> bool:
     """Return whether any of the rules sends returning clients to their previous endpoint."""
     return any(rule.probability is None for rule in rules)
-
-
-def counts(rules: Sequence[EndpointRule]) -> tuple[tuple[str, ...], tuple[int, ...]]:
-    """Return the ``endpoints`` and ``counters`` of a ``ChainCounters``."""
-    balanced = {rule.endpoint: rule.packets for rule in rules if rule.probability is not None}
-    pinned = dict.fromkeys(balanced, 0)
-    for endpoint, probability, packets in rules:
-        if probability is None and endpoint in pinned:  # an endpoint can have several such rules
-            pinned[endpoint] += packets
-    return tuple(balanced), (*balanced.values(), *pinned.values())

@@ -117,6 +117,9 @@ _TCP_STATES = dict(
         start=1,
     )
 )
+_STATES = {"tcp": _TCP_STATES, "sctp": {_PROTOINFO_AND_ESTABLISHED["sctp"][1]: "established"}}
+#: Where the state is in CTA_PROTOINFO: it is the first attribute inside the protocol's own.
+_STATE_OFFSET = 8
 _PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 
 Address = tuple[str, int]
@@ -278,13 +281,22 @@ def _decode_address(packed: bytes, port: bytes) -> Address:
     return canonical_addresses(socket.inet_ntop(family, packed)), int.from_bytes(port, "big")
 
 
-def established_dnat(
+def answered_dnat(
     family: Family, destinations: Collection[SocketAddress] | None = None
-) -> Iterator[tuple[SocketAddress, SocketAddress]]:
-    """Stream ``(destination, endpoint)`` for the established ones of the ``dnat_entries``."""
-    for entry in dnat_entries(family, replied=True, destinations=destinations):
-        if entry.protocol == "udp" or is_established(entry):
-            yield (entry.protocol, *entry.destination), (entry.protocol, *entry.endpoint)
+) -> Iterator[tuple[ConntrackEntry, str, int]]:
+    """Stream the ``dnat_entries`` that have seen a reply, as ``(entry, state, seconds left)``.
+
+    The state is as in ``tcp_state``. For UDP it is ``established``, and for SCTP that or "".
+    Decoding these fields in one pass takes half as long as asking for each.
+    """
+    after_tuples = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
+    for entry in _dump_dnat(family, "", destinations, replied=True):
+        fields = values(entry.message, after_tuples)
+        if fields[_STATUS][-1] & _SEEN_REPLY and entry.destination != entry.endpoint:
+            state = "established"
+            if info := fields.get(_PROTOINFO):
+                state = _STATES[entry.protocol].get(info[_STATE_OFFSET], "")
+            yield entry, state, int.from_bytes(fields.get(_TIMEOUT, b""), "big")
 
 
 def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
@@ -325,18 +337,22 @@ def dnat_entries(
 
     ``destinations``, in which an empty IP stands for any, can limit them instead of ``protocol``.
     """
+    for entry in _dump_dnat(family, protocol, destinations, replied=replied):
+        if entry.destination != entry.endpoint and _has_seen_reply(entry.message) == replied:
+            yield entry
+
+
+def _dump_dnat(
+    family: Family, protocol: str, destinations: Collection[SocketAddress] | None, *, replied: bool
+) -> Iterator[ConntrackEntry]:
     mask = _DST_NAT | _SEEN_REPLY
     body = _status_filter(mask if replied else _DST_NAT, mask=mask)
     if destinations is None:
-        entries = connections(family, protocol, body)
-    else:
-        entries = chain.from_iterable(
-            _matching(family, name, _without_overlaps(group), status_filter=body)
-            for name, group in group_by(destinations, lambda each: each[0]).items()
-        )
-    for entry in entries:
-        if entry.destination != entry.endpoint and _has_seen_reply(entry.message) == replied:
-            yield entry
+        return connections(family, protocol, body)
+    return chain.from_iterable(
+        _matching(family, name, _without_overlaps(group), status_filter=body)
+        for name, group in group_by(destinations, lambda each: each[0]).items()
+    )
 
 
 def _without_overlaps(destinations: Collection[SocketAddress]) -> set[Address]:

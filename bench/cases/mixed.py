@@ -20,6 +20,7 @@ from agent.addresses import Family
 from agent.diagnostics.node_report import NodeRequest, encode_request
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.linux import conntrack
+from agent.report.status_page import TOP_FLAGS
 from bench import limits
 from bench.harness import mixed_cluster, objects
 from bench.harness.cgroup import Cgroup, missing_cgroup
@@ -60,7 +61,7 @@ _FOR_ONE_SERVICE = {
     _TOP_FOR_ONE: (*_TOP, "--interval=0.1", f"--filter={WEB.name}"),
 }
 _TOP_FOR_ALL = "top for the status page"
-_STATUS_PAGE_COMMAND = *_TOP, "--interval=0"
+_STATUS_PAGE_COMMAND = *_ONENTH, "top", *TOP_FLAGS
 _BESIDE_FLOWS = f", {_FLOWS:,} unanswered flows"
 _VERIFY, _DUMP = "verify", "bare dump"
 #: For each proxy mode, a command that prints all Service rules.

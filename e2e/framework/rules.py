@@ -4,7 +4,7 @@ import functools
 import re
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.readers.nftables import Table, read_counters
+from agent.diagnostics.readers.nftables import Table, read_destinations
 from agent.proxy.iptables.rules import chain_names
 from e2e.framework.shell import run, wait_for
 
@@ -63,10 +63,11 @@ def endpoints_of(service: Service, node: Host, family: Family) -> list[int]:
 
 def _endpoints_in_table(text: str, service: Service, family: Family) -> list[int]:
     """Count each Service port's endpoints in the output of ``nft list table``."""
-    counters, names = read_counters(Table(text))
+    found = read_destinations(Table(text), None)
+    names = {(each.protocol, each.address, each.port): each.service for each in found}
     ports = [names.get((p.protocol.lower(), service.ips[family], p.port)) for p in service.ports]
     return [
-        len({e for chain in counters.values() if chain.service == port for e in chain.endpoints})
+        len({e for d in found if d.service == port for e in d.endpoints | d.local_endpoints})
         for port in ports
     ]
 

@@ -9,13 +9,7 @@ from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.report.agent_status import FailingService
 from agent.text import pluralize, truncate
-from kubectl_onenth.reports.cluster_report import (
-    ClusterReport,
-    NodeNote,
-    assess,
-    group_notes,
-    note_lines,
-)
+from kubectl_onenth.reports.cluster_report import ClusterReport, assess
 from kubectl_onenth.reports.failing_services import (
     FailingRow,
     check_failing,
@@ -48,15 +42,9 @@ _FAILURE_PHRASES = {
 
 
 class NodeConnections(msgspec.Struct, frozen=True):
-    """The fields of ``onenth top --once -o json`` that the plugin reads.
-
-    Attributes:
-        connections: A message explaining why the node couldn't count established and unanswered
-            connections, or an empty string if it could.
-    """
+    """The fields of ``onenth top --once -o json`` that the plugin reads."""
 
     rows: tuple[Row, ...]
-    connections: str = ""
     failing_services: tuple[FailingService, ...] = ()
 
     def __post_init__(self) -> None:
@@ -72,7 +60,7 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
 
     Attributes:
         per_second: The rate of new connections.
-        total: The number of connections, including those pinned by session affinity.
+        total: The number of connections that it served, as far as the nodes remember them.
         unanswered: The number of connections still waiting for their first reply.
         failures: Maps each failure state to the nodes that report it. The states are ``REFUSES``,
             ``NO ANSWER`` and ``ejected`` (avoided because the endpoint's node is unreachable).
@@ -87,19 +75,13 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
     unanswered: int = 0
     failures: dict[str, list[str]] = {}
 
-    def add(self, node: str, rows: Sequence[EndpointRow]) -> None:
-        """Add the rows that one node reports for this endpoint.
-
-        With a ``Local`` traffic policy, a node can report the endpoint twice: once for traffic that
-        must stay on the node, and once for traffic that may go to any node. The two rows count
-        different new connections, so ``per_second`` and ``total`` are summed. ``established`` and
-        ``unanswered`` are duplicated in both rows, so they are counted once.
-        """
-        self.per_second += sum(row.per_second for row in rows)
-        self.total += sum(row.total for row in rows)
-        self.established += max(row.established or 0 for row in rows)
-        self.unanswered += max(row.unanswered or 0 for row in rows)
-        if failure := next(filter(None, map(_failure_state, rows)), ""):
+    def add(self, node: str, row: EndpointRow) -> None:
+        """Add what one node reports for this endpoint."""
+        self.per_second += row.per_second
+        self.total += row.total
+        self.established += row.established
+        self.unanswered += row.unanswered
+        if failure := _failure_state(row):
             self.failures.setdefault(failure, []).append(node)
 
 
@@ -125,11 +107,10 @@ class TopReport(ClusterReport, frozen=True):
     """Connection counts by Service port. Ports with failures come first, then the busiest."""
 
     ports: list[PortTotals]
-    warnings: list[NodeNote]
     failing_services: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
-        """Yield the failing Services, the table, and sections on endpoints and warnings."""
+        """Yield the failing Services, the table, and a section on failing endpoints."""
         yield from failing_lines(self.failing_services, wide=wide)
         header = (*_COLUMNS, "POD", "NODE") if wide else _COLUMNS
         rows = [
@@ -143,7 +124,6 @@ class TopReport(ClusterReport, frozen=True):
         yield from section(
             "Failing endpoints", list(_failure_paragraphs(self.ports, wide=wide)), wide=wide
         )
-        yield from note_lines("Warnings", self.warnings, wide=wide)
 
 
 def top_report(
@@ -169,7 +149,6 @@ def top_report(
         }
     )
     ports = _sum_ports(rows, service)
-    warnings = {node: _warnings(result) for node, result in results.items()}
 
     verdict = failing_verdict(failing)
     if not verdict:
@@ -187,7 +166,6 @@ def top_report(
             needs_all_nodes=False,
         ),
         ports=ports,
-        warnings=group_notes(warnings),
         failing_services=failing,
     )
 
@@ -200,11 +178,11 @@ def _matches(port: str, name: str) -> bool:
 
 def _sum_ports(rows: Iterable[tuple[str, Row]], service: ServiceFacts | None) -> list[PortTotals]:
     # Group the rows by (Service port, IP family), then by endpoint, then by reporting node.
-    parts: dict[tuple[str, str], dict[str, dict[str, list[EndpointRow]]]] = {}
+    parts: dict[tuple[str, str], dict[str, dict[str, EndpointRow]]] = {}
     for node, row in rows:
         by_endpoint = parts.setdefault((row.service, row.family), {})
         for part in row.endpoints:
-            by_endpoint.setdefault(part.endpoint, {}).setdefault(node, []).append(part)
+            by_endpoint.setdefault(part.endpoint, {})[node] = part
 
     ports = [
         PortTotals(
@@ -216,13 +194,13 @@ def _sum_ports(rows: Iterable[tuple[str, Row]], service: ServiceFacts | None) ->
 
 
 def _sum_endpoint(
-    endpoint: str, by_node: Mapping[str, Sequence[EndpointRow]], service: ServiceFacts | None
+    endpoint: str, by_node: Mapping[str, EndpointRow], service: ServiceFacts | None
 ) -> EndpointTotals:
     result = EndpointTotals(endpoint=endpoint)
     if service:
         result.pod, result.node = service.location(split_endpoint(endpoint)[0])
-    for node, rows in by_node.items():
-        result.add(node, rows)
+    for node, row in by_node.items():
+        result.add(node, row)
     return result
 
 
@@ -230,11 +208,6 @@ def _failure_state(row: EndpointRow) -> str:
     """Return a failing endpoint's label for the STATE column, or "" if it isn't failing."""
     states = {"ejected": row.ejected, "NO ANSWER": row.unresponsive, "REFUSES": row.refusing}
     return next((state for state, applies in states.items() if applies), "")
-
-
-def _warnings(result: NodeConnections) -> Iterator[str]:
-    if result.connections:
-        yield f"connections are missing from EST and UNANS: {result.connections}"
 
 
 def _verdict(ports: Sequence[PortTotals], checked: Sequence[str], total: int) -> str:

@@ -1,8 +1,7 @@
 """Read onenth's rules in iptables mode. ``rules.service_chains`` describes their layout.
 
 A *dispatch rule* matches a destination, names its Service port in a comment, and jumps to one of
-the port's chains. Only a connection's first packet traverses the nat table, so the packet counters
-there count connections.
+the port's chains.
 """
 
 import functools
@@ -16,11 +15,9 @@ from agent.addresses import Family, canonical_addresses
 from agent.diagnostics.programmed import (
     EndpointRule,
     ProgrammedDestination,
-    counts,
     has_affinity,
     shares,
 )
-from agent.diagnostics.readers.counters import ChainCounters, TableCounters
 from agent.linux import nftables_netlink
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
@@ -48,11 +45,9 @@ if TYPE_CHECKING:
     from agent.linux.subprocess_runner import Runner
 
 #: Captures consecutive rules of one of our chains, and its name.
-_CHAIN_RULES = re.compile(
-    r"^((?:\[\d+:\d+\] )?-A (KUBE-\S+) .*\n?(?:(?:\[\d+:\d+\] )?-A \2 .*\n?)*)", re.MULTILINE
-)
-#: Captures a rule's packet count (if any), its line and its target.
-_RULE = re.compile(r"^(?:\[(\d+):\d+\] )?(-A \S+ (?:.*-j (\S+))?.*)", re.MULTILINE)
+_CHAIN_RULES = re.compile(r"^(-A (KUBE-\S+) .*\n?(?:-A \2 .*\n?)*)", re.MULTILINE)
+#: Captures a rule's line and its target.
+_RULE = re.compile(r"^(-A \S+ (?:.*-j (\S+))?.*)", re.MULTILINE)
 #: A dispatch rule. Captures the IP (if any), the protocol, the Service port and the port number.
 _DISPATCH = re.compile(
     r"-A \S+ (?:-d ([\da-f.:]+)/(?:32|128) )?-p (tcp|udp|sctp) "
@@ -71,7 +66,6 @@ _MAX_LISTED_DESTINATIONS = 1000
 class _Rule(NamedTuple):
     line: str  # as in "-A CHAIN ... -j TARGET"
     target: str
-    packets: int
 
 
 class _Dispatch(NamedTuple):
@@ -81,7 +75,7 @@ class _Dispatch(NamedTuple):
 
 
 class Table:
-    """The KUBE-* chains in the output of ``iptables-save -t TABLE``, with or without ``-c``.
+    """The KUBE-* chains in the output of ``iptables-save -t TABLE``.
 
     If ``text`` is incomplete, ``fetch`` must return that output for any given chains.
     """
@@ -107,9 +101,7 @@ class Table:
         """Return a chain's rules, or an empty list if it doesn't exist."""
         if chain in self._texts and chain not in self._parsed:
             found = _RULE.findall(canonical_addresses(self._texts[chain]))
-            self._parsed[chain] = [
-                _Rule(line, target, int(packets or 0)) for packets, line, target in found
-            ]
+            self._parsed[chain] = [_Rule(*rule) for rule in found]
         return self._parsed.get(chain, [])
 
     def dispatch_rules(self, chain: str) -> Iterator[_Dispatch]:
@@ -143,7 +135,7 @@ class Table:
             dnat = next((each for each in self.rules(rule.target) if each.target == "DNAT"), None)
             if dnat:
                 endpoint = dnat.line.partition("--to-destination ")[2].partition(" ")[0]
-                cascade.append(EndpointRule(endpoint, _probability(rule.line), rule.packets))
+                cascade.append(EndpointRule(endpoint, _probability(rule.line)))
         return cascade
 
     def algorithm(self, chain: str) -> Algorithm:
@@ -175,33 +167,6 @@ def _statistic(probability: str, every: str) -> Fraction:
     return Fraction(1, one_in) if one_in else Fraction(probability).limit_denominator(1000)
 
 
-def read_counters(nat: Table, is_wanted: Callable[[str], bool] | None = None) -> TableCounters:
-    """Extract the Service ports' connection counts from the nat table."""
-    counters = TableCounters(chains={}, services={})
-    wanted = []
-    for dispatch in nat.dispatch_rules(SERVICES):
-        counters.services.setdefault(dispatch.destination, dispatch.service)
-        if not is_wanted or is_wanted(dispatch.service):
-            wanted.append(dispatch)
-
-    nat.load([dispatch.rule.target for dispatch in wanted], chain_names.is_service_chain)
-    for service, destination, rule in wanted:
-        for chain in nat.balancing_chains(rule.target):
-            if chain in counters.chains:
-                continue
-            endpoints, packets = counts(nat.cascade(chain))
-            if endpoints:
-                counters.chains[chain] = ChainCounters(
-                    service=service,
-                    protocol=destination[0],
-                    local=chain.startswith(SVL),
-                    endpoints=endpoints,
-                    counters=packets,
-                    algorithm=nat.algorithm(chain),
-                )
-    return counters
-
-
 class IptablesReader:
     """The ``RuleReader`` for one iptables backend."""
 
@@ -214,7 +179,7 @@ class IptablesReader:
     def _dump(self, family: Family, table: str) -> Table:
         if not self._tool.has_table(family, table):  # on legacy, a dump would create the table
             return Table("")
-        return Table(self._tool.save(family, self._runner, table=table, counters=True))
+        return Table(self._tool.save(family, self._runner, table=table))
 
     def _open(self, family: Family, table: str) -> Table:
         """iptables-nft takes ten times as long as legacy to dump a table, but can list chains."""
@@ -222,7 +187,7 @@ class IptablesReader:
             return self._dump(family, table)
         restore = self._tool.command(family, "-restore")
         save = functools.partial(save_chains, restore, family, self._runner, table=table)
-        return Table("", lambda names: save(names=names, counters=True, timeout=_TIMEOUT_SECONDS))
+        return Table("", lambda names: save(names=names, timeout=_TIMEOUT_SECONDS))
 
     def destinations(
         self, family: Family, select: Callable[[ProgrammedDestination], bool] | None = None
@@ -237,7 +202,8 @@ class IptablesReader:
                 found.setdefault(key, (each, rule.target))
         selected = [(each, chain) for each, chain in found.values() if not select or select(each)]
 
-        nat = self._table(family, "nat")
+        is_many = self._tool.backend is Backend.NFT and len(selected) > _MAX_LISTED_DESTINATIONS
+        nat = self._dump(family, "nat") if is_many else self._table(family, "nat")
         nat.load([chain for _, chain in selected], chain_names.is_service_chain)
         cascade = functools.cache(nat.cascade)
         shares_of = functools.cache(lambda chain: shares(cascade(chain)))
@@ -280,16 +246,14 @@ class IptablesReader:
         rules += _rules_of(service, self._table(family, "filter"), roots)
         return [rule.line for rule in rules]
 
-    def counters(
-        self, family: Family, is_wanted: Callable[[str], bool] | None = None
-    ) -> TableCounters:
-        """Read each endpoint's connection count."""
-        if is_wanted:
-            nat = self._open(family, "nat")
-            wanted = sum(is_wanted(each.service) for each in nat.dispatch_rules(SERVICES))
-            if wanted <= _MAX_LISTED_DESTINATIONS or self._tool.backend is Backend.LEGACY:
-                return read_counters(nat, is_wanted)
-        return read_counters(self._dump(family, "nat"), is_wanted)
+    def services(self, family: Family) -> dict[SocketAddress, str]:
+        """Map each destination that has endpoints to its Service port."""
+        rules = list(self._table(family, "nat").dispatch_rules(SERVICES))
+        return {each.destination: each.service for each in reversed(rules)}  # the first one wins
+
+    def forget(self) -> None:
+        """Discard what has been read."""
+        self._table.cache_clear()
 
 
 def _rules_of(service: str, table: Table, roots: Iterable[str]) -> list[_Rule]:

@@ -1,13 +1,12 @@
 """Read onenth's table in nftables mode. ``rules.chains`` describes its layout.
 
-Connections are counted by the slots of the endpoint maps or, if a Service port has a *dedicated
-chain* with one rule per endpoint, by those rules.
+A Service port selects an endpoint from the slots of an endpoint map or, if it has a *dedicated
+chain*, with one rule per endpoint.
 """
 
-import contextlib
 import functools
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -17,13 +16,10 @@ from agent.addresses import Family, bracketed
 from agent.diagnostics.programmed import (
     EndpointRule,
     ProgrammedDestination,
-    counts,
     has_affinity,
     shares,
 )
 from agent.diagnostics.readers import nftables_excerpt
-from agent.diagnostics.readers.counters import ChainCounters, TableCounters
-from agent.errors import ReadError
 from agent.linux import nftables_netlink
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.linux.nft.listing import Listing
@@ -35,8 +31,8 @@ from agent.text import unique
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from agent.addresses import SocketAddress
     from agent.linux.subprocess_runner import Runner
-    from agent.proxy.state.model import Algorithm
 
 
 #: How often to read an excerpt that has gaps before believing them.
@@ -46,9 +42,9 @@ _DESTINATION = re.compile(r'(?:(\S+) \. )?(tcp|udp|sctp) \. (\d+) comment "(.*)"
 #: A lookup in an endpoint map. Captures the number of slots, the first slot (if not 0) and the map.
 _LOOKUP = re.compile(r"numgen \w+ mod (\d+)(?: offset (\d+))? map @(\S+)")
 #: A rule in a dedicated chain. Captures the affinity set (if any), the n in its probability of 1/n
-#: (if any), the packet count, and either the endpoint's chain or the DNAT target.
+#: (if any), and either the endpoint's chain or the DNAT target.
 _ENDPOINT_RULE = re.compile(
-    r"(?:(@\S+) |mod (\d+) .*)?counter packets (\d+) bytes \d+ (?:goto (\S+)|.* to (\S+))"
+    r"(?:(@\S+) |mod (\d+) .*)?counter packets \d+ bytes \d+ (?:goto (\S+)|.* to (\S+))"
 )
 _GOTO = re.compile(r"goto (\S+)")
 _SERVED = (chains.SERVICES, chains.NODE_PORTS)
@@ -75,14 +71,6 @@ class _Slot(NamedTuple):
     one_in: int
     map: str
     key: str
-
-
-class _Row(NamedTuple):
-    """A Service port, and whether its connections are subject to a Local traffic policy."""
-
-    service: str
-    protocol: str
-    local: bool
 
 
 class Table(Listing):
@@ -136,12 +124,16 @@ class Table(Listing):
     def cascade(self, chain: str) -> list[EndpointRule]:
         """Return the rules of a dedicated chain that lead to a DNAT."""
         cascade = []
-        for affinity, one_in, packets, target, address in _ENDPOINT_RULE.findall(self._text(chain)):
+        for affinity, one_in, target, address in _ENDPOINT_RULE.findall(self._text(chain)):
             dnats = (rule.split()[-1] for rule in self._rules(target) if "dnat " in rule)
             if endpoint := address or next(dnats, ""):
                 probability = None if affinity else Fraction(1, int(one_in or 1))
-                cascade.append(EndpointRule(endpoint, probability, int(packets)))
+                cascade.append(EndpointRule(endpoint, probability))
         return cascade
+
+    def chain_lines(self, names: Iterable[str]) -> list[str]:
+        """Format chains in nft's syntax."""
+        return [line for name in names for line in _block(f"chain {name}", self._rules(name))]
 
     def element_lines(self, elements: Iterable[_Element | _Slot]) -> list[str]:
         """Format elements in nft's syntax, grouped by map."""
@@ -152,7 +144,7 @@ class Table(Listing):
 
 
 class _Excerpt(Table):
-    """A table whose parts are read from the kernel as they are needed. Its rules are abridged.
+    """A table whose parts are read from the kernel as they are needed.
 
     Attributes:
         has_gaps: Whether something that the table refers to was missing, as it can be after a sync.
@@ -176,15 +168,14 @@ class _Excerpt(Table):
 
     def _rules(self, chain: str) -> Sequence[str]:
         if chain and chain not in self.chains:
-            self.chains[chain] = nftables_excerpt.abridged_rules(*self._table, chain)
+            self.chains[chain] = nftables_excerpt.rules(*self._table, chain)
             self.has_gaps |= not self.chains[chain]
         return super()._rules(chain)
 
     def _endpoints(self, name: str, keys: Sequence[str]) -> list[str]:
-        elements, counters = self.elements.setdefault(name, {}), self.packets.setdefault(name, {})
+        elements = self.elements.setdefault(name, {})
         if unread := {encode_key(name, key): key for key in keys if key not in elements}:
-            for key, endpoint, packets in nftables_excerpt.endpoints(*self._table, name, unread):
-                elements[key], counters[key] = endpoint, packets
+            elements.update(nftables_excerpt.endpoints(*self._table, name, unread))
         endpoints = super()._endpoints(name, keys)
         self.has_gaps |= not all(endpoints)
         return endpoints
@@ -198,44 +189,10 @@ def _is_local(dedicated_chain: str) -> bool:
     return dedicated_chain.startswith("here-")
 
 
-def read_counters(table: Table, is_wanted: Callable[[str], bool] | None = None) -> TableCounters:
-    """Extract the Service ports' connection counts, each summed over its destinations."""
-    services = {}
-    algorithms: dict[str, Algorithm] = {}
-    dedicated: dict[_Row, str] = {}
-    slots: Counter[tuple[_Row, str]] = Counter()
-    for element in table.destinations(_SERVED):
-        service, protocol = element.service, element.protocol
-        services[protocol, element.address, element.port] = service
-        if is_wanted and not is_wanted(service):
-            continue
-        algorithms[service] = chains.algorithm_of(element.chain)
-        for chain in table.targets(element.chain):
-            dedicated[_Row(service, protocol, _is_local(chain))] = chain
-        for slot in table.slots(element):
-            row = _Row(service, protocol, slot.local)
-            slots[row, slot.endpoint] += table.packets[slot.map][slot.key]
-
-    rules = defaultdict(list, {row: table.cascade(chain) for row, chain in dedicated.items()})
-    for (row, endpoint), packets in slots.items():
-        rules[row].append(EndpointRule(endpoint, Fraction(1), packets))
-
-    counters = {
-        " ".join(map(str, row)): ChainCounters(
-            *row,
-            *counts(sorted(found, key=lambda rule: rule.endpoint)),
-            untested=None if row in dedicated else (),  # slots are added one by one
-            algorithm=algorithms[row.service],
-        )
-        for row, found in rules.items()
-        if found
-    }
-    return TableCounters(counters, services)
-
-
-def _read_destinations(
+def read_destinations(
     table: Table, select: Callable[[ProgrammedDestination], bool] | None
 ) -> list[ProgrammedDestination]:
+    """Return the destinations in a table that ``select`` accepts, or all if it is None."""
     cascade = functools.cache(table.cascade)
     shares_of = functools.cache(lambda chain: shares(cascade(chain)))
     found = {}
@@ -269,16 +226,11 @@ class NftablesReader:
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
         self._excerpts: dict[Family, _Excerpt] = {}
-        self._list_chains = functools.cache(self._list)
 
-    def _list(self, family: Family, *, chain: str = "", terse: bool = False) -> Table:
-        """List the table, or only one of its chains. ``terse`` leaves out the elements."""
+    def _list(self, family: Family) -> Table:
         if not _is_active(family):
             return Table("")
-        table = family.nft_name, chains.TABLE
-        what = ("chain", *table, chain) if chain else ("table", *table)
-        options = ["--terse"] if terse else []
-        return Table(NftRunner(self._runner).output(*options, "list", *what))
+        return Table(NftRunner(self._runner).output("list", "table", family.nft_name, chains.TABLE))
 
     def _from_excerpt[T](self, family: Family, read: Callable[[Table], T]) -> T:
         """Call ``read``, and start over if a sync may have changed the table in the meantime."""
@@ -297,19 +249,16 @@ class NftablesReader:
     ) -> list[ProgrammedDestination]:
         """Return the destinations in the verdict maps."""
         if select is None:
-            return _read_destinations(self._list(family), None)
-        return self._from_excerpt(family, lambda table: _read_destinations(table, select))
+            return read_destinations(self._list(family), None)
+        return self._from_excerpt(family, lambda table: read_destinations(table, select))
 
     def serves_node_ports_on(self, ip: str) -> bool:
         """Return whether packets for a loopback IP are looked up in the map of node ports."""
         family = Family.of(ip)
-        listed = self._list_chains(family, chain="translate", terse=True)
-        rules = "\n".join(listed.chains.get("translate", ()))
+        rules = "\n".join(nftables_excerpt.rules(family, chains.TABLE, "translate"))
         if f"@{chains.NODE_PORT_IPS}" not in rules:
             return bool(rules) and "daddr != " not in rules
-        name = family.nft_name, chains.TABLE, chains.NODE_PORT_IPS
-        table = Table(NftRunner(self._runner).output("list", "set", *name))
-        return ip in table.elements.get(chains.NODE_PORT_IPS, ())
+        return ip in nftables_excerpt.ip_set(family, chains.TABLE, chains.NODE_PORT_IPS)
 
     def restricted_ips(self, family: Family) -> set[str]:
         """Return the IPs in the map of restricted destinations."""
@@ -318,9 +267,9 @@ class NftablesReader:
 
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's elements, and the chains that they lead to."""
-        return self._from_excerpt(family, lambda table: self._listing(family, table, service))
+        return self._from_excerpt(family, lambda table: self._listing(table, service))
 
-    def _listing(self, family: Family, table: Table, service: str) -> list[str]:
+    def _listing(self, table: Table, service: str) -> list[str]:
         restricted, served, unavailable = (
             [each for each in table.destinations(maps) if each.service == service[:MAX_COMMENT]]
             for maps in ([chains.RESTRICTED], _SERVED, _UNAVAILABLE)
@@ -330,46 +279,23 @@ class NftablesReader:
         entries = unique(element.chain for element in served)
         dedicated = [chain for entry in entries for chain in table.targets(entry)]
         endpoint_chains = [chain for name in dedicated for chain in table.targets(name)]
-        selecting = unique([*entries, *dedicated, *endpoint_chains])
-
-        # An excerpt's rules are abridged, so their text has to come from nft.
-        printed = self._print_chains(family, filters + selecting)
         return [
             *table.element_lines(restricted),
-            *(line for name in filters for line in printed.get(name, ())),
+            *table.chain_lines(filters),
             *table.element_lines(served),
-            *(line for name in selecting for line in printed.get(name, ())),
+            *table.chain_lines(unique([*entries, *dedicated, *endpoint_chains])),
             *table.element_lines(slots),
             *table.element_lines(unavailable),
         ]
 
-    def _print_chains(self, family: Family, names: Sequence[str]) -> dict[str, list[str]]:
-        """Format the chains that exist."""
-        listed: dict[str, Sequence[str]] = {}
-        if _is_cheaper_one_by_one(family, len(names)):
-            for name in names:
-                with contextlib.suppress(ReadError):  # a sync may have deleted it
-                    listed |= self._list_chains(family, chain=name, terse=True).chains
-        if len(listed) < len(names):
-            listed |= self._list_chains(family, terse=True).chains
-        return {name: _block(f"chain {name}", listed[name]) for name in names if name in listed}
+    def services(self, family: Family) -> dict[SocketAddress, str]:
+        """Map each destination that has endpoints to its Service port."""
+        found = self._from_excerpt(family, lambda table: [*table.destinations(_SERVED)])
+        return {(each.protocol, each.address, each.port): each.service for each in found}
 
-    def counters(
-        self, family: Family, is_wanted: Callable[[str], bool] | None = None
-    ) -> TableCounters:
-        """Read each endpoint's connection count."""
-        if is_wanted is None:
-            return read_counters(self._list(family))
-        self._excerpts.pop(family, None)
-        return self._from_excerpt(family, lambda table: read_counters(table, is_wanted))
-
-
-def _is_cheaper_one_by_one(family: Family, count: int) -> bool:
-    """Return whether to list ``count`` chains singly, although each run of nft loads every set."""
-    if count <= 1:
-        return True
-    sets = nftables_netlink.set_names(family, chains.TABLE)
-    return count * len(sets) < len(nftables_netlink.chain_names(family, chains.TABLE))
+    def forget(self) -> None:
+        """Discard what has been read."""
+        self._excerpts.clear()
 
 
 def _is_active(family: Family) -> bool:

@@ -1,16 +1,21 @@
 """Read single chains and elements of an nftables table over netlink, and spell them like nft.
 
-Whatever it is asked for, the nft command first loads every chain and set in the table, and starts
-over if anyone commits in the meantime. These requests only cost as much as what they return.
+Even to list one chain, the nft command loads every set in the table, and starts over if anyone
+commits in the meantime. That takes time in proportion to the square of their number, and session
+affinity needs a set for each endpoint. These requests only cost as much as what they return.
 
 Failed requests raise KernelError. The attributes are defined in ``linux/netfilter/nf_tables.h``.
 """
 
+import ipaddress
+import itertools
+import re
 import socket
 import struct
+import sys
 from typing import TYPE_CHECKING
 
-from agent.addresses import PROTOCOL_NUMBERS, bracketed, canonical_addresses
+from agent.addresses import PROTOCOL_NUMBERS, Family, bracketed, canonical_addresses
 from agent.linux import nftables_netlink
 from agent.linux.netlink import FAMILIES, values
 from agent.linux.nftables_netlink import decode_string
@@ -18,13 +23,12 @@ from agent.linux.nftables_netlink import decode_string
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from agent.addresses import Family
     from agent.linux.nftables_netlink import Expression
 
 _ELEMENT_KEY = 1
 _ELEMENT_DATA = 2
+_ELEMENT_FLAGS = 3
 _ELEMENT_USERDATA = 6
-_ELEMENT_EXPRESSION = 7
 _DATA_VALUE = 1
 _DATA_VERDICT = 2
 _VERDICT_CODE = 1
@@ -36,10 +40,35 @@ _NUMGEN_MODULUS = 2
 _NUMGEN_TYPE = 3
 _NUMGEN_OFFSET = 4
 _HASH_MODULUS = 4
+_HASH_SEED = 5
 _LOOKUP_SET = 1
 _LOOKUP_RESULT = 3
+_LOOKUP_FLAGS = 5
+_PAYLOAD_RESULT = 1
+_PAYLOAD_BASE = 2
+_PAYLOAD_OFFSET = 3
+_META_KEY = 2
+_META_SOURCE = 3
+_BITWISE_MASK = 4
+_BITWISE_XOR = 5
+_CMP_OPERATOR = 2
+_CMP_DATA = 3
+_FIB_FLAGS = 3
+_RTN_LOCAL = 2
+_DYNSET_SET = 1
+_DYNSET_TIMEOUT = 6
 
 _VERDICTS = {0: "drop", 1: "accept", -1: "continue", -3: "jump", -4: "goto", -5: "return"}
+#: The header fields that our rules read, by base (network or transport header) and offset.
+_FIELDS = {
+    Family.V4: {(1, 12): "ip saddr", (1, 16): "ip daddr", (2, 2): "th dport"},
+    Family.V6: {(1, 8): "ip6 saddr", (1, 24): "ip6 daddr", (2, 2): "th dport"},
+}
+_META_KEYS = {3: "meta mark", 6: "iifname", 16: "meta l4proto"}
+_FIB_LOOKUPS = {1: "fib saddr type", 2: "fib daddr type"}
+_OPERATORS = {0: "", 1: "!= ", 2: "< ", 3: "<= ", 4: "> ", 5: ">= "}
+#: nft adds a match for the protocol before it reads a port, and leaves it out when printing.
+_IMPLIED_PROTOCOL = re.compile(r"meta l4proto (\w+) (.*)th dport")
 _PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 #: The fields that follow the IP in a concatenation, each padded to four bytes.
 _PROTOCOL_AND_PORT = struct.Struct(">B3xH2x")
@@ -69,8 +98,8 @@ def verdict_map(family: Family, table: str, name: str) -> dict[str, str]:
 
 def endpoints(
     family: Family, table: str, name: str, keys: Mapping[bytes, str]
-) -> Iterator[tuple[str, str, int]]:
-    """Yield ``(key, "IP . PORT", packet count)`` for those of ``keys`` that an endpoint map has.
+) -> Iterator[tuple[str, str]]:
+    """Yield ``(key, "IP . PORT")`` for those of ``keys`` that an endpoint map has.
 
     ``keys`` maps each key from the kernel's format to nft's.
     """
@@ -78,40 +107,122 @@ def endpoints(
         data = _value(element[_ELEMENT_DATA])
         ip = data[: -_PORT.size]
         (port,) = _PORT.unpack_from(data, len(ip))
-        _, counter = nftables_netlink.decode_expression(element[_ELEMENT_EXPRESSION])
-        key = keys[_value(element[_ELEMENT_KEY])]
-        yield key, f"{_ip(family, ip)} . {port}", _number(counter[_COUNTER_PACKETS])
+        yield keys[_value(element[_ELEMENT_KEY])], f"{_ip(family, ip)} . {port}"
 
 
-def abridged_rules(family: Family, table: str, chain: str) -> list[str]:
-    """Return a chain's rules with only the parts that choose, count or lead to an endpoint."""
-    rules = nftables_netlink.rule_expressions(family, table, chain)
-    return [" ".join(_statements(family, rule)) for rule in rules]
+def rules(family: Family, table: str, chain: str) -> list[str]:
+    """Return the rules of a Service's chain. Other kinds of expression appear as ``[name]``."""
+    found = nftables_netlink.rule_expressions(family, table, chain)
+    texts = (" ".join(_statements(family, table, rule)) for rule in found)
+    return [_IMPLIED_PROTOCOL.sub(r"\2\1 dport", text) for text in texts]
 
 
-def _statements(family: Family, expressions: Iterable[Expression]) -> Iterator[str]:
-    constants = []
+def _statements(family: Family, table: str, expressions: Iterable[Expression]) -> Iterator[str]:
+    """Yield a rule's statements. Each consumes the operands that were loaded since the last one."""
+    operands: list[str] = []
+    mask = b""
     for name, data in expressions:
-        match name:
-            case "numgen":
-                kind = "random" if _number(data[_NUMGEN_TYPE]) else "inc"
-                offset = _number(data[_NUMGEN_OFFSET])
-                yield f"numgen {kind} mod {_number(data[_NUMGEN_MODULUS])} offset {offset}"
-            case "hash":
-                yield f"jhash mod {_number(data[_HASH_MODULUS])}"
-            case "lookup":
-                kind = "map " if _LOOKUP_RESULT in data else ""
-                yield f"{kind}@{decode_string(data[_LOOKUP_SET])}"
-            case "counter":
-                packets, size = _number(data[_COUNTER_PACKETS]), _number(data[_COUNTER_BYTES])
-                yield f"counter packets {packets} bytes {size}"
-            case "immediate" if constant := _value(data[_IMMEDIATE_DATA]):
-                constants.append(constant)
-            case "immediate":
-                yield _verdict(data[_IMMEDIATE_DATA])
-            case "nat" if len(constants) == 2:
-                ip, port = constants
-                yield f"dnat to {bracketed(_ip(family, ip))}:{_number(port)}"
+        loaded = " . ".join(operands)
+        if operand := _operand(family, name, data):
+            operands.append(operand)
+        elif name == "hash":
+            modulus, seed = _number(data[_HASH_MODULUS]), _number(data.get(_HASH_SEED, b""))
+            operands = [f"jhash {loaded} mod {modulus} seed {seed:#x}"]
+        elif name == "bitwise" and loaded == "meta mark":
+            bits = int.from_bytes(_value(data.get(_BITWISE_XOR, b"")), sys.byteorder)
+            operands = [f"meta mark | {bits:#010x}"]
+        elif name == "bitwise":
+            mask = _value(data.get(_BITWISE_MASK, b""))
+        elif name == "lookup" and _LOOKUP_RESULT in data:
+            operands = [f"{loaded} map @{decode_string(data[_LOOKUP_SET])}"]
+        elif name == "cmp":
+            constant = _constant(family, loaded, _value(data[_CMP_DATA]), mask)
+            yield f"{loaded} {_OPERATORS[_number(data[_CMP_OPERATOR])]}{constant}"
+            operands, mask = [], b""
+        else:
+            yield _statement(family, table, (name, data), loaded)
+            operands, mask = [], b""
+    yield from operands  # a lookup in a verdict map
+
+
+def _operand(family: Family, name: str, data: Mapping[int, bytes]) -> str:
+    """Return what an expression loads into a register, or "" if it does something else."""
+    match name:
+        case "payload" if _PAYLOAD_RESULT in data:
+            place = _number(data[_PAYLOAD_BASE]), _number(data[_PAYLOAD_OFFSET])
+            return _FIELDS[family].get(place, "[payload]")
+        case "meta" if _META_SOURCE not in data:
+            return _META_KEYS.get(_number(data[_META_KEY]), "[meta]")
+        case "fib":
+            return _FIB_LOOKUPS.get(_number(data[_FIB_FLAGS]), "[fib]")
+        case "numgen":
+            kind = "random" if _number(data[_NUMGEN_TYPE]) else "inc"
+            text = f"numgen {kind} mod {_number(data[_NUMGEN_MODULUS])}"
+            offset = _number(data[_NUMGEN_OFFSET])
+            return f"{text} offset {offset}" if offset else text
+        case "immediate" if constant := _value(data[_IMMEDIATE_DATA]):
+            return _constant(family, "", constant, b"")
+    return ""
+
+
+def _statement(family: Family, table: str, expression: Expression, loaded: str) -> str:
+    name, data = expression
+    text = f"[{name}]"
+    match name:
+        case "meta":
+            text = f"{_META_KEYS.get(_number(data[_META_KEY]), '[meta]')} set {loaded}"
+        case "lookup":
+            negation = _OPERATORS[_number(data.get(_LOOKUP_FLAGS, b""))]
+            text = f"{loaded} {negation}{_set(family, table, decode_string(data[_LOOKUP_SET]))}"
+        case "dynset":
+            timeout = f"timeout {_number(data[_DYNSET_TIMEOUT]) // 1000}s"
+            text = f"update @{decode_string(data[_DYNSET_SET])} {{ {loaded} {timeout} }}"
+        case "counter":
+            packets, size = _number(data[_COUNTER_PACKETS]), _number(data[_COUNTER_BYTES])
+            text = f"counter packets {packets} bytes {size}"
+        case "immediate":
+            text = _verdict(data[_IMMEDIATE_DATA])
+        case "nat" if " map @" in loaded:
+            text = f"dnat {family.nft_name} to {loaded}"
+        case "nat":
+            ip, _, port = loaded.partition(" . ")
+            text = f"dnat to {bracketed(ip)}:{port}"
+    return text
+
+
+def _constant(family: Family, operand: str, value: bytes, mask: bytes) -> str:
+    """Spell a value that is compared with ``operand``, or else a DNAT's IP or port."""
+    size = 4 if family is Family.V4 else 16
+    if operand == "meta l4proto":
+        return _PROTOCOLS.get(value[0], str(value[0]))
+    if operand == "iifname":  # a prefix has no terminator
+        return f'"{decode_string(value)}{"*" if value[-1] else ""}"'
+    if operand.startswith("fib") and int.from_bytes(value, sys.byteorder) == _RTN_LOCAL:
+        return "local"
+    if operand.startswith(f"{family.nft_name} ") or (not operand and len(value) == size):
+        # For a prefix of whole bytes, nft loads only those instead of applying a mask.
+        prefix = _number(mask).bit_count() if mask else 8 * len(value)
+        ip = _ip(family, value[:size].ljust(size, b"\0"))
+        return ip if prefix == 8 * size else f"{ip}/{prefix}"
+    return str(int.from_bytes(value, "big" if len(value) == 2 else sys.byteorder))
+
+
+def _set(family: Family, table: str, name: str) -> str:
+    """Return ``@name``, or the elements of an anonymous set of IPs or CIDRs."""
+    if not name.startswith("__"):
+        return f"@{name}"
+    # An interval is stored as its first IP, and an element with a flag for the IP after its last.
+    elements = nftables_netlink.all_elements(family, table, name)
+    keys = sorted({(_value(each[_ELEMENT_KEY]), _ELEMENT_FLAGS not in each) for each in elements})
+    is_intervals = not all(is_start for _, is_start in keys)
+    networks = []
+    for (key, is_start), (end, _) in itertools.pairwise([*keys, (b"", False)]):
+        if is_start and len(key) in {4, 16}:
+            first = last = ipaddress.ip_address(key)
+            if is_intervals:
+                last = type(first)((_number(end) - 1) % (1 << first.max_prefixlen))
+            networks += ipaddress.summarize_address_range(first, last)
+    return f"{{ {', '.join(map(str, networks))} }}"
 
 
 def _value(data: bytes) -> bytes:

@@ -8,9 +8,8 @@ A reader's ``where`` is ``iptables-nft``, ``iptables-legacy`` or ``nftables``. I
   a packet meets them.
 - ``serves_node_ports_on`` says whether packets for a loopback IP reach the node ports.
 - ``restricted_ips`` returns the load balancer IPs that have source ranges.
-- ``counters`` reads how many connections each endpoint has received. Unlike the others, which may
-  reuse what they have read, it always asks the kernel. ``is_wanted`` selects Service ports by name,
-  and for the others, only the destinations are read.
+- ``services`` names the Service port of each destination, without reading any endpoints.
+- ``forget`` makes the others ask the kernel again. They may otherwise reuse what they have read.
 
 They raise KernelError if the rules can't be read.
 """

@@ -1,15 +1,19 @@
 """Measure connections per endpoint, for ``onenth top``.
 
-New connections are counted from the rules' packet counters. Established connections and
-*unanswered* ones (those that have had no reply) are counted from conntrack.
+The rules tell us each Service port's endpoints, and conntrack which one a connection ended up at.
+Counters on the rules would credit the first choice, even if failover then retried with another.
+
+A connection is *served* once it has had a reply, and *unanswered* until then. Some UDP protocols
+never reply, so if no endpoint of a UDP port does, all of its flows count as served too. Conntrack
+keeps a closed connection for 10 to 120 s, so readings that are further apart can miss some.
 
 The failover table tells us which endpoints have refused connections, and which are ejected. The
 agent tells us which Services fail their clients.
 """
 
 import functools
-import operator
 import time
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,8 +24,7 @@ from agent.diagnostics.top.failover import (
     refusing_endpoints,
     retryable_connections,
 )
-from agent.diagnostics.top.statistics import ConnectionStats, Row, Unanswered
-from agent.errors import KernelError
+from agent.diagnostics.top.statistics import Counts, Row, build_row
 from agent.linux import conntrack, sysctl
 from agent.report.agent_status import FailingService
 from agent.text import group_by
@@ -41,7 +44,7 @@ _REPLY_WAIT_SECONDS = 0.2
 #: limit is needed because a conntrack entry can remain for minutes after the client has given up.
 _RECENT_SECONDS = 10
 _UDP_TIMEOUT_SYSCTL = "net/netfilter/nf_conntrack_udp_timeout"
-_PATH = operator.attrgetter("protocol", "destination", "endpoint")
+_CLOSED_STATES = {"time_wait", "close"}
 
 
 class Reading(msgspec.Struct, frozen=True):
@@ -50,102 +53,176 @@ class Reading(msgspec.Struct, frozen=True):
     Attributes:
         seconds: The time since the previous reading, or 0 for the first.
         rows: The statistics for each Service port.
-        not_counted: Why connections weren't counted from conntrack, or empty if they were.
         hidden: The number of Service ports that were left out, counted in each IP family.
         failing_services: The Service ports at which connections failed in the last minute.
     """
 
     seconds: float
     rows: list[Row]
-    not_counted: str = msgspec.field(default="", name="connections")
     hidden: int = 0
     failing_services: tuple[FailingService, ...] = ()
 
 
 class ConnectionMeter:
-    """Takes successive readings of the rule counters and conntrack, and derives rates from them.
+    """Takes successive readings of the rules and conntrack, and derives rates from them.
+
+    Its methods raise KernelError if the rules, conntrack or the failover table can't be read, and
+    HostError if a required binary or privilege is missing.
 
     Args:
-        reader: Reads the counters of the active proxy mode.
+        reader: Reads the rules of the active proxy mode.
         families: The IP families to measure.
-        with_conntrack: Whether to count established and unanswered connections.
-        since_written: If True, totals include every connection since the rules were written. If
-            False, they start from zero at the first reading.
         is_wanted: Selects Service ports by their ``namespace/name:port``. None selects all.
+        max_idle: How many Service ports without connections or failing endpoints to show in each
+            family, or None for all. Reading their endpoints is most of the work in a large cluster.
     """
 
     def __init__(
         self,
         reader: RuleReader,
         families: Iterable[Family],
-        *,
-        with_conntrack: bool,
-        since_written: bool,
         is_wanted: Callable[[str], bool] | None = None,
+        max_idle: int | None = None,
     ) -> None:
         self._reader = reader
-        self._with_conntrack = with_conntrack
         self._is_wanted = is_wanted
-        self._stats = {
-            family: ConnectionStats(family.value, since_written=since_written)
-            for family in families
-        }
-        self._last: float | None = None
+        self._max_idle = max_idle
+        self._traffic = {family: _Traffic(family) for family in families}
 
     def start(self) -> None:
-        """Read only the counters, as the baseline for the next reading's rates."""
-        self._update()
+        """Note the current connections, so that the first reading has rates."""
+        for family, traffic in self._traffic.items():
+            traffic.start(self._wanted(self._reader.services(family)) if self._is_wanted else None)
 
     def read(self) -> Reading:
-        """Take a reading, with rates averaged over the time since the previous call.
+        """Take a reading, with rates averaged over the time since the previous call."""
+        self._reader.forget()
+        rows: list[Row] = []
+        seconds, hidden = 0.0, 0
+        for family, traffic in self._traffic.items():
+            if services := self._reader.services(family):
+                traffic.update(services, self._wanted(services) if self._is_wanted else None)
+                shown = list(self._rows(family, services))
+                rows += shown
+                seconds = traffic.seconds
+                hidden += len(set(services.values()).difference(row.service for row in shown))
 
-        Raises:
-            KernelError: The counters can't be read.
-            HostError: A required binary or privilege is missing.
-            KernelError: The failover table can't be read.
-        """
-        seconds, hidden = self._update()
-        for family, stats in self._stats.items():
-            stats.set_ejected(ejected_endpoints(family))
-            stats.set_refusals(refusing_endpoints(family, _RECENT_SECONDS))
-
-        not_counted = self._count() if self._with_conntrack else "not requested"
-        rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
         is_wanted = self._is_wanted or bool
         failing = tuple(each for each in failing_services() if is_wanted(each.target))
-        return Reading(seconds, rows, not_counted, hidden, failing)
+        return Reading(seconds, rows, hidden, failing)
 
-    def _update(self) -> tuple[float, int]:
-        """Read the counters, and return a reading's ``seconds`` and ``hidden``."""
-        hidden = 0
-        for family, stats in self._stats.items():
-            counters = self._reader.counters(family, self._is_wanted)
-            stats.update(counters)
-            if self._is_wanted:
-                hidden += sum(not self._is_wanted(name) for name in set(counters.services.values()))
+    def _wanted(self, services: Mapping[SocketAddress, str]) -> dict[SocketAddress, str]:
+        return {key: name for key, name in services.items() if (self._is_wanted or bool)(name)}
 
+    def _rows(self, family: Family, services: Mapping[SocketAddress, str]) -> Iterator[Row]:
+        traffic = self._traffic[family]
+        by_ip = ejected_endpoints(family)
+        ejected = {name: by_ip[ip] for (_, ip, _), name in services.items() if ip in by_ip}
+        refusing = defaultdict(set)
+        for ip, port, endpoint in refusing_endpoints(family, _RECENT_SECONDS):
+            refusing[_service_at(services, "tcp", (ip, port))].add(endpoint)
+
+        shown = set(self._wanted(services).values())
+        if self._max_idle is not None:
+            idle = sorted(shown.difference(traffic.counts, ejected, refusing))
+            shown.difference_update(idle[self._max_idle :])
+        destinations = self._reader.destinations(family, lambda each: each.service in shown)
+        served = (each for each in destinations if each.endpoints or each.local_endpoints)
+        for name, group in group_by(served, lambda each: each.service).items():
+            yield build_row(
+                family.value,
+                group,
+                traffic.counts.get(name, {}),
+                seconds=traffic.seconds,
+                ejected=ejected.get(name, ()),
+                refusing=refusing[name],
+            )
+
+
+class _Traffic:
+    """Follows one IP family's connections from one dump of conntrack to the next.
+
+    Attributes:
+        counts: The latest counts, by Service port and then by endpoint.
+        seconds: The time between the last two dumps, or 0 after the first.
+    """
+
+    def __init__(self, family: Family) -> None:
+        self.counts: dict[str, dict[conntrack.Address, Counts]] = {}
+        self.seconds = 0.0
+        self._family = family
+        self._dumped_at: float | None = None
+        self._has_totals = False
+        #: Maps each known connection to its seconds left if it was closed, or else to None. The key
+        #: is a hash of its ``identity``, which takes a quarter of the memory.
+        self._known: dict[int, int | None] = {}
+
+    def start(self, destinations: Collection[SocketAddress] | None) -> None:
+        """Note the connections to ``destinations``, or to any if None, without counting them."""
+        self._dumped_at = time.monotonic()
+        for entry, state, left in conntrack.answered_dnat(self._family, destinations):
+            self._known[self._key(entry)] = left if state in _CLOSED_STATES else None
+        flows = conntrack.dnat_entries(
+            self._family, "udp", replied=False, destinations=destinations
+        )
+        self._known |= {self._key(flow): None for flow in flows if flow.protocol == "udp"}
+
+    def update(
+        self, services: Mapping[SocketAddress, str], destinations: Collection[SocketAddress] | None
+    ) -> None:
+        """Count the connections to ``destinations``, given each one's Service port."""
         now = time.monotonic()
-        seconds = 0.0 if self._last is None else now - self._last
-        self._last = now
-        return seconds, hidden
+        self.seconds, self._dumped_at = now - (self._dumped_at or now), now
+        before, self._known = self._known, {}
+        counts: defaultdict[str, defaultdict[conntrack.Address, Counts]]
+        counts = defaultdict(lambda: defaultdict(Counts))
+        service_at = functools.cache(functools.partial(_service_at, services))
 
-    def _count(self) -> str:
-        """Update the conntrack-based counts. Return the last error message, or an empty string."""
-        error = ""
-        for family, stats in self._stats.items():
-            destinations = stats.destinations(self._is_wanted) if self._is_wanted else None
-            try:
-                stats.count_established(conntrack.established_dnat(family, destinations))
-                stats.count_unanswered(_unanswered(family, destinations))
-            except KernelError as failure:
-                error = str(failure)
-        return error
+        def count_served(entry: ConntrackEntry, own: Counts, left: int | None) -> None:
+            key = self._key(entry)
+            # A client may reuse a closed connection's port. The entry then reopens, or its timer
+            # starts over. Its ID is no help, as the kernel tends to reuse that too.
+            was_left = before.get(key, -1)
+            is_new = was_left is not None and (left is None or left > was_left)
+            self._known[key] = left
+            own.new += is_new
+            own.total += is_new or not self._has_totals
+
+        for entry, state, left in conntrack.answered_dnat(self._family, destinations):
+            own = counts[service_at(entry.protocol, entry.destination)][entry.endpoint]
+            own.established += state == "established"
+            count_served(entry, own, left if state in _CLOSED_STATES else None)
+
+        replying = set(counts)
+        for entry, is_evidence in _unanswered(self._family, destinations):
+            service = service_at(entry.protocol, entry.destination)
+            own = counts[service][entry.endpoint]
+            own.unanswered += 1
+            own.is_silent |= is_evidence
+            if entry.protocol == "udp" and service not in replying:
+                count_served(entry, own, None)
+
+        for service in set(services.values()).intersection(self.counts):
+            for endpoint, earlier in self.counts[service].items():
+                counts[service][endpoint].total += earlier.total
+        self.counts, self._has_totals = dict(counts), True
+
+    def _key(self, entry: ConntrackEntry) -> int:
+        return hash(conntrack.identity(self._family, entry))
+
+
+def _service_at(
+    services: Mapping[SocketAddress, str], protocol: str, destination: conntrack.Address
+) -> str:
+    """Return the Service port that owns an address or node port, or an empty string."""
+    ip, port = destination
+    return services.get((protocol, ip, port)) or services.get((protocol, "", port), "")
 
 
 def _unanswered(
     family: Family, destinations: Collection[SocketAddress] | None
-) -> Iterator[Unanswered]:
-    """Count the unanswered connections from each destination to each of its endpoints.
+) -> Iterator[tuple[ConntrackEntry, bool]]:
+    """Yield each unanswered connection, and whether it suggests that its endpoint is failing.
 
     Conntrack is dumped twice, a short time apart, to skip connections whose reply is in flight.
 
@@ -187,13 +264,7 @@ def _unanswered(
         clients = served.get(entry.endpoint)
         return clients is None or conntrack.client_of(family, entry)[0] in clients
 
-    for (protocol, destination, endpoint), group in group_by(entries, _PATH).items():
-        yield Unanswered(
-            (protocol, *destination),
-            (protocol, *endpoint),
-            len(group),
-            is_unresponsive=any(map(is_evidence, group)),
-        )
+    yield from zip(entries, map(is_evidence, entries), strict=True)
 
 
 def _served_clients(

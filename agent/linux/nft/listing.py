@@ -78,7 +78,6 @@ class Listing:
             such as ``type nat hook output priority -100; policy accept;``.
         elements: ``{set or map name: {key: value}}``. A key includes the element's comment, if any.
             In a set, the values are "". Elements that expire are left out.
-        packets: Each element's packet count, keyed like ``elements``. It is 0 without a counter.
         is_dormant: Whether the table has the ``dormant`` flag, which disables all of its chains.
     """
 
@@ -87,20 +86,17 @@ class Listing:
         self.is_dormant = "\n\tflags dormant" in text
         self.chains: dict[str, list[str]] = {}
         self.elements: dict[str, dict[str, str]] = {}
-        self.packets: dict[str, dict[str, int]] = {}
         for block in canonical_addresses(text).split("\n\t}"):
             head, _, body = f"{block}\n".partition(" {\n\t\t" if " {\n\t\t" in block else " {\n")
             kind, _, name = head.rpartition("\t")[2].partition(" ")
             if kind == "chain":
                 self.chains[name] = [line.strip() for line in body.splitlines()]
             elif kind in {"set", "map"}:
-                elements = list(_read_elements(body))
-                self.elements[name] = {key: value for key, value, _ in elements}
-                self.packets[name] = {key: packets for key, _, packets in elements}
+                self.elements[name] = dict(_read_elements(body))
 
 
-def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:
-    """Yield ``(key, value, packet count)`` for each element of a set or map.
+def _read_elements(body: str) -> Iterator[tuple[str, str]]:
+    """Yield ``(key, value)`` for each element of a set or map.
 
     Elements that expire, such as those that packets have added, are skipped.
     """
@@ -110,5 +106,4 @@ def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:
     for element in re.split(r",\s+", elements):
         if " expires " not in element:
             key, _, value = element.partition(" : ")
-            key, _, counter = key.partition(" counter packets ")
-            yield key, value, int(counter.partition(" ")[0] or 0)
+            yield key.partition(" counter packets ")[0], value

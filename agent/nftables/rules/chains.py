@@ -7,7 +7,7 @@ A new connection to a Service takes two map lookups:
 2. The entry chain draws a random number, looks up the destination and that number in an *endpoint
    map* such as ``tcp-endpoints``, and DNATs to the result. The map lists each destination's
    endpoints in numbered *slots*, starting at 0: ``10.96.0.10 . 80 . 0 : 10.244.1.5 . 8080``. Each
-   element also counts its connections, for ``onenth top``.
+   element also counts its connections, which ``nft list map`` shows.
 
 An entry chain doesn't mention any Service, so Services with the same number of endpoints can share
 one. Round robin is an exception, because it takes the slot number from a counter that is part of

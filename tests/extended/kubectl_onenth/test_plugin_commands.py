@@ -250,30 +250,6 @@ def test_top_sums_each_endpoint_over_the_nodes(cluster: ExecCluster) -> None:
     assert result.exit_code == 0
 
 
-def test_top_does_not_double_count_established_connections_under_a_local_policy(
-    cluster: ExecCluster,
-) -> None:
-    """A node can report an endpoint twice: for traffic under a Local policy, and for the rest.
-
-    The two rows count new connections separately, so the plugin adds those up. But both rows show
-    the same four established connections, which must be counted once.
-    """
-    part = endpoint_row("10.64.0.1", 1.0, 10, established=4)
-    cluster.reset([node_with_stats("a", connections(part), connections(part, local=True))])
-
-    rows = table_rows(kubectl_onenth(cluster, "top").stdout)
-
-    assert rows[1] == ["10.64.0.1:8080", "2.0", "100%", "20", "4", "0"]
-
-
-def test_top_does_not_repeat_one_nodes_statistical_alarm(cluster: ExecCluster) -> None:
-    """In a large cluster, some node is bound to see an uneven split by chance."""
-    parts = (endpoint_row("10.64.0.1", 6.5, 65), endpoint_row("10.64.0.2", 3.5, 35))
-    cluster.reset([node_with_stats("a", connections(*parts, fair=False))], *web_objects())
-
-    assert "Warnings" not in kubectl_onenth(cluster, "top", "svc/web").stdout
-
-
 def test_top_does_not_claim_that_a_headless_service_has_no_endpoints(cluster: ExecCluster) -> None:
     cluster.reset([node_with_stats("a")], *web_objects(clusterIP="None", clusterIPs=["None"]))
 

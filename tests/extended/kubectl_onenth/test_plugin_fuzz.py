@@ -44,7 +44,7 @@ _FINDING = Finding(kind=FindingKind.DRIFT, family=Family.V4, text="none", servic
 _ENDPOINT = EndpointRow("10.64.0.1:8080", 1.0, 5, 0.5, 2, 1, refusing=True)
 _RESPONSES = {
     "verify": {"findings": [_FINDING], "warnings": ["a"], "not_checked": ["b"]},
-    "top": {"rows": [connections(_ENDPOINT, _ENDPOINT, fair=False)], "connections": "c"},
+    "top": {"rows": [connections(_ENDPOINT, _ENDPOINT)]},
     "status": agent_status(synced_family(ejected={"shop/web": ["10.64.0.1"]}), services=1),
 }
 #: A node on which one endpoint is blocked, one refuses, and the third is unrouted and ejected.

@@ -139,7 +139,7 @@ def connections(*endpoints: EndpointRow, service: str = "shop/web:http", **field
 
     The Service-wide totals are placeholders, because the plugin uses the per-endpoint numbers.
     """
-    row = Row("IPv4", service, "tcp", False, 0.0, 0, "", None, None, None, endpoints)  # noqa: FBT003
+    row = Row("IPv4", service, "tcp", 0.0, 0, 0, endpoints)
     return msgspec.structs.replace(row, **fields)
 
 

@@ -135,14 +135,13 @@ class Tool:
         runner: Runner,
         *,
         table: str | None = None,
-        counters: bool = False,
         timeout: float = _SAVE_TIMEOUT_SECONDS,
     ) -> str:
         """Return the ``iptables-save`` output for ``table``, or by default all existing tables.
 
         On legacy, naming a table that doesn't exist creates it. On nft, iptables-save refuses to
         dump a table with native nftables rules that it can't represent, so we then list the chains
-        one by one. ``counters`` adds each rule's packet and byte counts. ``timeout`` is in seconds.
+        one by one. ``timeout`` is in seconds.
 
         Raises:
             PrivilegeError: This process isn't allowed to read the rules.
@@ -150,17 +149,13 @@ class Tool:
             KernelError: The dump failed for any other reason.
         """
         argv = list(self.command(family, "-save"))
-        if counters:
-            argv.append("-c")
         if table:
             argv += ["-t", table]
 
         result = runner.run(argv, timeout=timeout)
         if self.backend is Backend.NFT and is_incompatible(result):
             restore = self.command(family, "-restore")
-            return save_by_chain(
-                restore, family, runner, table=table, counters=counters, timeout=timeout
-            )
+            return save_by_chain(restore, family, runner, table=table, timeout=timeout)
         if result.status == 0:
             return result.out
 

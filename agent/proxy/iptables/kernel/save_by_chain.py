@@ -43,7 +43,6 @@ _MAX_CHAINS_PER_PROCESS = 1000
 #: when we read names over netlink, invalid UTF-8 is replaced with backslash escapes.
 _LISTABLE = re.compile(r"(?![-!])[ -\[\]-~]{1,28}")
 _CHAIN = re.compile(r"^(?=-[NP] )", re.MULTILINE)
-_COUNTERS = re.compile(r"^(-A .*) -c (\d+) (\d+)(?= |$)", re.MULTILINE)
 #: The text of onenth's jump rules, keyed by (table, built-in chain, target). Used to reconstruct a
 #: rule that we read over netlink, where we decode only its target.
 _JUMPS = {(jump.table, jump.source, jump.target): jump.rule for jump in (*JUMPS, *KUBELET_JUMPS)}
@@ -62,15 +61,12 @@ def save_by_chain(
     runner: Runner,
     *,
     table: str | None = None,
-    counters: bool = False,
     timeout: float,
 ) -> str:
     """Dump ``table``, or by default all iptables tables that have chains, with ``save_chains``."""
     tables = {name: chain_names(family, name) for name in ((table,) if table else IPTABLES_TABLES)}
     return "".join(
-        save_chains(
-            restore, family, runner, table=name, names=chains, counters=counters, timeout=timeout
-        )
+        save_chains(restore, family, runner, table=name, names=chains, timeout=timeout)
         for name, chains in tables.items()
         if chains
     )
@@ -83,7 +79,6 @@ def save_chains(
     *,
     table: str,
     names: Collection[str],
-    counters: bool = False,
     timeout: float,
 ) -> str:
     """Return a dump in ``iptables-save`` format, built by listing each chain separately.
@@ -96,7 +91,6 @@ def save_chains(
         runner: Runs the command.
         table: The table that has the chains.
         names: The chains to list. Those that don't exist are left out.
-        counters: Whether to include each rule's packet and byte counts.
         timeout: The time limit for each process, in seconds.
 
     Raises:
@@ -112,12 +106,12 @@ def save_chains(
     while remaining:
         batch = remaining[:_MAX_CHAINS_PER_PROCESS]
         parts = itertools.batched(batch, _MAX_CHAINS_PER_TRANSACTION, strict=False)
-        text = "".join(listing_input(table, part, counters=counters) for part in parts)
+        text = "".join(listing_input(table, part) for part in parts)
         result = runner.run([*restore, "--noflush"], stdin=text, timeout=timeout)
         chains = _CHAIN.split(result.out)[1:]
         if _INCOMPATIBLE_RULE in result.err:
             chains.pop()  # only partially printed
-        lines += [_to_save_format(chain, counters=counters) for chain in chains]
+        lines += [_to_save_format(chain) for chain in chains]
         remaining = remaining[len(chains) :]
         is_complete = len(chains) == len(batch)
         is_unlistable = is_incompatible(result) or _NO_CHAIN.search(result.err)
@@ -137,24 +131,22 @@ def save_chains(
     return "".join([*lines, "COMMIT\n"])
 
 
-def listing_input(table: str, chains: Iterable[str], *, counters: bool = False) -> str:
+def listing_input(table: str, chains: Iterable[str]) -> str:
     """Return the input that makes ``iptables-restore --noflush`` list these chains."""
-    commands = "".join(f"-S {quote(chain)}{' -v' if counters else ''}\n" for chain in chains)
+    commands = "".join(f"-S {quote(chain)}\n" for chain in chains)
     return f"*{table}\n{commands}COMMIT\n"
 
 
 def listing_as_dump(table: str, listing: str) -> str:
     """Convert the output for ``listing_input`` to ``iptables-save`` format."""
-    chains = (_to_save_format(chain, counters=False) for chain in _CHAIN.split(listing)[1:])
+    chains = (_to_save_format(chain) for chain in _CHAIN.split(listing)[1:])
     return f"*{table}\n{''.join(chains)}COMMIT\n"
 
 
-def _to_save_format(chain: str, *, counters: bool) -> str:
+def _to_save_format(chain: str) -> str:
     """Convert one chain's ``iptables -S`` output to ``iptables-save`` format."""
     head, _, rules = chain.partition("\n")
     name, policy = head.split()[1:3] if head.startswith("-P ") else (head.removeprefix("-N "), "-")
-    if counters:
-        rules = _COUNTERS.sub(r"[\2:\3] \1", rules)
     return f":{name} {policy} [0:0]\n{rules}"
 
 

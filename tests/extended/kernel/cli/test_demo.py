@@ -97,13 +97,13 @@ def test_an_uneven_distribution_fails_the_check(
 ) -> None:
     """The demo reports a failure for each of its two statistical checks of load balancing.
 
-    The test makes any distribution count as uneven by requiring an impossible p-value of 1.1.
+    The test makes any distribution count as uneven by allowing a negative deviation.
 
     It also simulates a machine that doesn't support failover (retrying failed connection attempts).
     The demo must report that it skipped that step.
     """
     monkeypatch.setattr("agent.cli.demo._Demo._has_failover", lambda _: False)
-    monkeypatch.setattr("agent.cli.demo.P_MIN", 1.1)
+    monkeypatch.setattr("agent.cli.demo.MAX_DEVIATIONS", -1)
     failed = run("nft", connections=90)
     shown = capsys.readouterr().out
 

@@ -1,4 +1,4 @@
-"""Test how ``top`` counts the connections of round-robin Services in real nftables rules.
+"""Test how the diagnostic commands read round-robin Services in real nftables rules.
 
 Round robin cycles through numbered *slots*. It finds the endpoint by looking up the Service's IP,
 port and current slot in an nftables map, the *endpoint map*. Each of these maps is shared by up to
@@ -8,11 +8,10 @@ port and current slot in an nftables map, the *endpoint map*. Each of these maps
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.diagnostics.readers.nftables import NftablesReader, Table, read_counters
+from agent.diagnostics.readers.nftables import NftablesReader, Table
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.proxy.state.model import Algorithm
-from tests.support.netns.first_packets import Packet, Router
 from tests.support.nftables.nftables_cases import replace_ruleset
 from tests.support.nftables.table_updates import TableUpdates
 from tests.support.objects import Object, endpoint_slice, port, service
@@ -39,11 +38,6 @@ def listing(namespace: Namespace) -> Table:
     return Table(namespace.run(["nft", "list table ip onenth"]).stdout)
 
 
-def connect(namespace: Namespace, count: int) -> None:
-    with Router(namespace) as router:
-        router.send([Packet("10.64.1.100", "10.96.0.1")] * count)
-
-
 def table_using_second_map() -> TableUpdates:
     """Return a table in which ``web`` uses endpoint map 1, although a fresh table would use map 0.
 
@@ -59,15 +53,18 @@ def table_using_second_map() -> TableUpdates:
     return updates
 
 
-def test_top_reads_the_map_that_the_agent_chose(namespace: Namespace) -> None:
+def test_endpoints_are_read_from_the_map_that_the_agent_chose(namespace: Namespace) -> None:
     updates = table_using_second_map()
     replace_ruleset(namespace, updates.rules.full_sync_commands())
-    connect(namespace, 6)
 
-    (row,) = read_counters(listing(namespace)).chains.values()
+    found = namespace.call(
+        NftablesReader(SubprocessRunner()).destinations,
+        Family.V4,
+        lambda each: each.address == "10.96.0.1",
+    )
 
     assert "map-1-tcp-endpoints" in listing(namespace).elements
-    assert row.counters[:3] == (2, 2, 2)
+    assert [each.endpoints for each in found] == [{f"10.64.1.{n}:8080": "1/3" for n in (1, 2, 3)}]
 
 
 def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
@@ -79,7 +76,8 @@ def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
     assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout
 
 
-def test_a_service_among_many_is_listed_without_the_whole_table(namespace: Namespace) -> None:
+def test_a_service_is_listed_without_running_nft(namespace: Namespace) -> None:
+    """Whatever nft lists, it first loads every other Service's sets."""
     others = []
     for number in range(200):
         other = service(f"s{number}", f"10.96.1.{number + 1}")
@@ -97,4 +95,4 @@ def test_a_service_among_many_is_listed_without_the_whole_table(namespace: Names
     lines = namespace.call(NftablesReader(Recording()).listing, Family.V4, "default/web")
 
     assert sum("dnat to 10.64.1." in line for line in lines) == 3
-    assert not any("list table" in command for command in commands)
+    assert commands == []

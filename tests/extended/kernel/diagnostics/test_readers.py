@@ -1,8 +1,8 @@
 """Test what the readers behind ``top`` and ``explain`` find in real rules, in every backend."""
 
-import contextlib
 import dataclasses
 import itertools
+import re
 import socket
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +13,12 @@ from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import RuleReader, detect_reader
 from agent.diagnostics.render import render_rules
 from agent.diagnostics.top.meter import ConnectionMeter
+from agent.linux.nft.listing import Listing, canonical
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 from agent.proxy.config.click_options import default_config
 from agent.proxy.iptables.rules.chain_names import SVC, endpoint_chain, service_hash
 from agent.proxy.state.algorithms import AlgorithmPolicy
-from agent.proxy.state.model import Algorithm, NodeConfig
+from agent.proxy.state.model import Algorithm, DetectLocal, NodeConfig
 from agent.proxy.state.store import DesiredState, Store
 from tests.support.commands import onenth
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
@@ -58,9 +59,9 @@ class Node:
     namespace: Namespace
     where: str
 
-    def load(self, store: Store, family: Family = V4) -> None:
+    def load(self, store: Store, family: Family = V4, node: NodeConfig | None = None) -> None:
         config = default_config().with_mode(self.where.partition("-")[0])
-        text = render_rules(config, DesiredState(NodeConfig(family, NODE), store))
+        text = render_rules(config, DesiredState(node or NodeConfig(family, NODE), store))
         restore = f"{self.where}-restore".replace("ip", "ip" if family is V4 else "ip6")
         command = ["nft", "-f", "-"] if self.where == "nftables" else [restore, "--noflush"]
         self.namespace.run(command, stdin=text)
@@ -81,13 +82,14 @@ class Node:
         return {d.address: (d.endpoints, d.local_endpoints) for d in self.destinations()}
 
     def connect(self, count: int) -> None:
-        """Make connections to the cluster IP, which are counted and then refused."""
+        """Make connections to the cluster IP, which a server accepts."""
         for ip in PODS:
             self.namespace.run(["ip", "address", "replace", ip, "dev", "lo"])
         self.namespace.run(["ip", "route", "replace", "10.96.0.1", "dev", "lo", "src", HERE])
-        for _ in range(count):
-            with contextlib.suppress(ConnectionRefusedError):
-                self.namespace.call(socket.create_connection, ("10.96.0.1", 80), 5)
+        with self.namespace.call(socket.create_server, ("", 8080)) as server:
+            for _ in range(count):
+                with self.namespace.call(socket.create_connection, ("10.96.0.1", 80), 5):
+                    server.accept()[0].close()
 
     def listing(self) -> list[str]:
         return self.namespace.call(self.reader().listing, V4, "shop/web:http")
@@ -310,48 +312,102 @@ def test_listing_shows_the_rule_that_rejects_a_service_without_endpoints(node: N
     assert sum("10.96.0.1" in line and "reject" in line.lower() for line in node.listing()) == 1
 
 
-@AFFINITY
-def test_top_has_a_row_for_each_traffic_policy(node: Node, affinity: str) -> None:
-    """A combined count would make the local endpoint appear to get more than its share."""
-    node.load(web(*PODS, **LOAD_BALANCER, internalTrafficPolicy="Local", sessionAffinity=affinity))
-    node.connect(1)
-    meter = ConnectionMeter(node.reader(), [V4], with_conntrack=False, since_written=True)
-
-    rows = node.namespace.call(meter.read).rows
-
-    assert sorted((row.service, row.local, row.expected, row.total) for row in rows) == [
-        ("shop/web:http", False, "1/3", 0),
-        ("shop/web:http", True, "1/1", 1),
+@NFTABLES
+@pytest.mark.parametrize("family", list(Family))
+@pytest.mark.parametrize(
+    "pods",
+    [
+        (DetectLocal.CIDR, ("10.64.0.0/16", "fd00::/64")),
+        (DetectLocal.CIDR, ("10.64.0.0/13", "fd00::/61")),
+        (DetectLocal.BRIDGE, ("cbr0", "cbr0")),
+        (DetectLocal.PREFIX, ("veth", "veth")),
+    ],
+)
+def test_nftables_listing_spells_each_rule_as_nft_does(
+    node: Node, family: Family, pods: tuple[DetectLocal, tuple[str, str]]
+) -> None:
+    is_v6 = family is Family.V6
+    config = NodeConfig(family, NODE, detect_local=pods[0], detect_value=pods[1][is_v6])
+    ips = ("fd00::1", "fd00::2") if is_v6 else PODS
+    ranges = [
+        ["192.0.2.0/24", "fd01::/64"],
+        ["192.0.2.1/32", "192.0.2.9/32", "fd01::1/128", "fd01::9/128"],
+        ["0.0.0.0/8", "192.0.2.0/25", "192.0.2.128/26", "240.0.0.0/4", "::/8", "ff00::/8"],
     ]
+    for (algorithm, allowed), affinity in itertools.product(
+        zip(Algorithm, ranges, strict=True), ("None", "ClientIP")
+    ):
+        spec = LOAD_BALANCER | {"loadBalancerSourceRanges": allowed, "sessionAffinity": affinity}
+        spec |= {"ip": "fd00:96::1", "ingress": ["fd02::1"]} if is_v6 else {}
+        store = web(*ips, algorithm=algorithm, externalTrafficPolicy="Local", **spec)
+        node.load(store, family, config)
+        printed = Listing(
+            node.namespace.run(["nft", f"list table {family.nft_name} onenth"]).stdout
+        )
+
+        lines = node.namespace.call(node.reader().listing, family, "shop/web:http")
+
+        shown = re.findall(
+            r"^chain (\S+) \{\n(.*?)\n\}", "\n".join(lines), re.MULTILINE | re.DOTALL
+        )
+        assert "source-ranges-shop/web" in dict(shown)
+        for name, rules in shown:
+            expected = list(map(canonical, printed.chains[name]))
+            assert [canonical(rule.strip()) for rule in rules.splitlines()] == expected
 
 
-def test_top_reports_no_imbalance_for_a_client_with_affinity(node: Node) -> None:
+@AFFINITY
+def test_top_has_one_row_for_both_traffic_policies(node: Node, affinity: str) -> None:
+    node.load(web(*PODS, **LOAD_BALANCER, internalTrafficPolicy="Local", sessionAffinity=affinity))
+    node.connect(5)
+
+    (row,) = node.namespace.call(ConnectionMeter(node.reader(), [V4]).read).rows
+
+    assert [each.total for each in row.endpoints] == [5, 0, 0]
+
+
+def test_top_counts_each_connection_once(node: Node) -> None:
     node.load(web(*PODS, sessionAffinity="ClientIP"))
-    meter = ConnectionMeter(node.reader(), [V4], with_conntrack=False, since_written=True)
+    meter = ConnectionMeter(node.reader(), [V4])
+    node.connect(7)
+    node.namespace.call(meter.start)
+    counted = []
+    for count in (30, 0, 4):
+        node.connect(count)
+        reading = node.namespace.call(meter.read)
+        counted += [(round(row.per_second * reading.seconds), row.total) for row in reading.rows]
+
+    assert counted == [(30, 37), (0, 37), (4, 41)]
+
+
+def test_top_follows_a_change_of_endpoints(node: Node) -> None:
+    node.load(web(*PODS))
+    meter = ConnectionMeter(node.reader(), [V4])
     node.namespace.call(meter.read)
-    node.connect(30)
-
-    reading = node.namespace.call(meter.read)
-
-    (row,) = reading.rows
-    assert sorted(round(each.per_second * reading.seconds) for each in row.endpoints) == [0, 0, 30]
-    assert row.fair is None
-
-
-def test_top_totals_include_connections_with_affinity(node: Node) -> None:
-    node.load(web(*PODS, sessionAffinity="ClientIP"))
-    node.connect(30)
-    meter = ConnectionMeter(node.reader(), [V4], with_conntrack=False, since_written=True)
+    node.load(web(HERE))
 
     (row,) = node.namespace.call(meter.read).rows
 
-    assert (row.total, sorted(each.total for each in row.endpoints)) == (30, [0, 0, 30])
+    assert [each.endpoint for each in row.endpoints] == list(ONLY_HERE)
+
+
+def test_top_leaves_out_only_idle_services_beyond_the_limit(node: Node) -> None:
+    store = web(*PODS)
+    for number in (2, 3, 4):
+        store.put_service(service(name=f"idle{number}", ip=f"10.96.0.{number}"))
+        store.put_slice(endpoint_slice(HERE, service=f"idle{number}"))
+    node.load(store)
+    node.connect(1)
+
+    reading = node.namespace.call(ConnectionMeter(node.reader(), [V4], max_idle=1).read)
+
+    assert sorted(row.service for row in reading.rows) == ["shop/idle2:http", "shop/web:http"]
+    assert reading.hidden == 2
 
 
 @IPTABLES
 def test_rules_that_match_an_ip_set_count_as_affinity(node: Node) -> None:
-    node.load(web(*PODS, sessionAffinity="ClientIP"))
-    node.connect(2)
+    node.load(web(*PODS))
     chain = f"KUBE-SVC-{service_hash('shop/web:http', 'tcp')}"
     target = endpoint_chain("shop/web:http", "tcp", f"{THERE}:8080")
     script = f"""
@@ -360,11 +416,8 @@ def test_rules_that_match_an_ip_set_count_as_affinity(node: Node) -> None:
         {node.where} -t nat -I {target} 2 -j SET --add-set onenth4-TEST src --exist --timeout 60
     """
     node.namespace.run(["sh", "-c", script])
-    node.connect(3)
 
-    counters = node.namespace.call(node.reader().counters, V4).chains[chain].counters
-
-    assert (sum(counters[:3]), sum(counters[3:])) == (1, 4)
+    assert [each.has_affinity for each in node.destinations()] == [True]
     assert node.endpoints() == {"10.96.0.1": (THIRDS, {})}
 
 
@@ -378,15 +431,11 @@ def test_reading_selected_services_gives_the_same_as_reading_all(
         Algorithm, ({}, local, {**local, "sessionAffinity": "ClientIP"})
     ):
         node.load(web(*pods, algorithm=algorithm, ip=ip, **spec), family)
-        if family is V4:
-            node.connect(2)
         reader, call = node.reader(), node.namespace.call
 
-        counters = call(reader.counters, family, lambda _: True)
         destinations = call(reader.destinations, family, lambda _: True)
 
-        assert counters.chains
-        assert counters == call(reader.counters, family)
+        assert destinations
         assert destinations == node.destinations(family)
 
 
@@ -406,9 +455,7 @@ def test_top_for_one_service_reads_no_other_endpoints(node: Node) -> None:
 
     reader = node.namespace.call(detect_reader, default_config(), Recorder())
     assert not isinstance(reader, Absence)
-    meter = ConnectionMeter(
-        reader, [V4], with_conntrack=False, since_written=True, is_wanted=lambda name: "web" in name
-    )
+    meter = ConnectionMeter(reader, [V4], is_wanted=lambda name: "web" in name)
 
     reading = node.namespace.call(meter.read)
 

@@ -16,7 +16,10 @@ from unittest import mock
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.readers.iptables import find_iptables_rules
+from agent.diagnostics.top.meter import ConnectionMeter
 from agent.linux.conntrack import ConntrackEntry, client_of, seconds_left
+from agent.linux.subprocess_runner import SubprocessRunner
 from tests.support.commands import onenth
 from tests.support.netns.connections import no_connection_fails
 from tests.support.netns.node_with_rules import VIPS, Node
@@ -34,31 +37,44 @@ def _empty_conntrack(node: Node) -> None:
 
 
 def test_top_counts_connections_by_endpoint(node: Node) -> None:
-    """Each endpoint's count matches the connections it served, and the distribution is even."""
-    before = _rows_by_family(
-        json.loads(node.onenth("top", "--once", "--interval", "0.1", "-o", "json").stdout)
-    )
-    tally = node.testbed.connect(node.testbed.client, VIPS[0], 80, count=900)
     client = node.testbed.start_client(node.testbed.client, VIPS[1], 80, count=30, hold=True)
-    assert client.tally().answered == 30
+    tally = client.tally()
     screen = json.loads(node.onenth("top", "--once", "--interval", "0.1", "-o", "json").stdout)
-    after = _rows_by_family(screen)
     client.close()
 
-    names = {f"{pod.ips[0]}:8080": pod.name for pod in node.testbed.pods}
-    base = {endpoint["endpoint"]: endpoint["total"] for endpoint in before["IPv4"]["endpoints"]}
-    counted = {
-        names[endpoint["endpoint"]]: endpoint["total"] - base[endpoint["endpoint"]]
-        for endpoint in after["IPv4"]["endpoints"]
-    }
+    names = {f"[{pod.ips[1]}]:8080": pod.name for pod in node.testbed.pods}
+    parts = _rows_by_family(screen)["IPv6"]["endpoints"]
     assert screen["backend"] == node.backend
-    assert counted == tally.answers
-    assert after["IPv4"]["expected"] == "1/3"
-    # ``p`` is the p-value of top's check for an even distribution. By chance alone, it is below
-    # 0.01 in 1% of runs, so only require it not to be extremely small.
-    assert after["IPv4"]["p"] > 0.000_001
-    assert after["IPv4"]["fair"] or after["IPv4"]["p"] < 0.01
-    assert after["IPv6"]["established"] == 30
+    for field in ("total", "established"):
+        assert {names[e["endpoint"]]: e[field] for e in parts if e[field]} == tally.answers
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "total"),
+    [
+        (("TIME_WAIT", 100), ("TIME_WAIT", 119), 2),
+        (("TIME_WAIT", 100), ("ESTABLISHED", 90), 2),
+        (("TIME_WAIT", 100), ("TIME_WAIT", 98), 1),
+        (("ESTABLISHED", 100), ("TIME_WAIT", 119), 1),
+    ],
+    ids=["closed again", "reopened", "still closed", "has just closed"],
+)
+def test_top_counts_a_connection_that_reuses_a_closed_ones_port(
+    node: Node, before: tuple[str, int], after: tuple[str, int], total: int
+) -> None:
+    """Each conntrack entry is ``(TCP state, seconds until expiry)``."""
+    reader = node.namespace.call(find_iptables_rules, node.backend, SubprocessRunner())
+    assert reader
+    meter = ConnectionMeter(reader, [Family.V4])
+    totals = []
+    for state, left in (before, after):
+        entry = f"-I -p tcp --state {state} -s 192.0.2.9 -d {VIPS[0]} --sport 1 --dport 80"
+        entry += f" --dst-nat {node.testbed.pods[0].ips[0]}:8080 -t {left} -u SEEN_REPLY"
+        node.namespace.run(["conntrack", "-F"])
+        node.namespace.run(["conntrack", *entry.split()])
+        totals += [row.total for row in node.namespace.call(meter.read).rows]
+
+    assert totals == [1, total]
 
 
 def test_top_shows_the_rate_of_new_connections(node: Node) -> None:
@@ -115,10 +131,7 @@ def test_top_redraws_a_terminal_and_restores_it_on_ctrl_c(node: Node) -> None:
 
 
 def test_top_flags_an_unresponsive_endpoint(node: Node) -> None:
-    """A pod that drops all packets is flagged ``NO ANSWER``, and so is its Service port.
-
-    The pod still gets an even share of the connections, so the counts alone wouldn't reveal it.
-    """
+    """A pod that drops all packets is flagged ``NO ANSWER``, and so is its Service port."""
     dead = node.testbed.pods[0]
     drop = "table ip f { chain c { type filter hook input priority 0; policy drop; }; }"
     dead.namespace.run(["nft", drop])
@@ -207,7 +220,7 @@ def test_top_ignores_old_unanswered_entries(node: Node) -> None:
         node.namespace.run(["conntrack", "-F"])
     rows = [line.split() for line in shown.stdout.splitlines()[2:]]
 
-    assert [(row[4], row[-1]) for row in rows] == [("1", "1/3"), ("1", "1/3"), ("1", "ANSWER")]
+    assert [(row[4], "ANSWER" in row) for row in rows] == [("1", False), ("1", False), ("1", True)]
 
 
 def _fake_seconds_left(entry: ConntrackEntry) -> int:

@@ -289,7 +289,7 @@ def test_connections_to_the_given_destinations_are_counted_once(
     client = testbed.start_client(testbed.client, "10.96.0.1", 80, count=3, hold=True)
     assert client.tally().answered == 3
 
-    found = testbed.node.call(lambda: list(conntrack.established_dnat(Family.V4, destinations)))
+    found = testbed.node.call(lambda: list(conntrack.answered_dnat(Family.V4, destinations)))
 
     assert len(found) == expected
 
@@ -309,11 +309,15 @@ def test_established_connections_of_all_protocols_are_counted(testbed: Testbed) 
     testbed.connect(testbed.client, "10.64.0.11", 8080, count=5)  # no DNAT
     testbed.connect(testbed.client, NODE_IPS[0], 81, count=3, timeout=0.3)  # refused
 
-    counts = Counter(testbed.node.call(lambda: list(conntrack.established_dnat(Family.V4))))
+    counts = Counter(
+        ((entry.protocol, *entry.destination), (entry.protocol, *entry.endpoint))
+        for entry, state, _ in testbed.node.call(lambda: list(conntrack.answered_dnat(Family.V4)))
+        if state == "established"
+    )
 
     endpoints = {"tcp": "10.64.0.11", "udp": "10.64.0.12", "sctp": "10.64.0.13"}
     assert counts == {
         ((protocol, "10.96.0.1", 80), (protocol, endpoints[protocol], 8080)): 7
         for protocol in protocols
     }
-    assert list(testbed.node.call(lambda: list(conntrack.established_dnat(Family.V6)))) == []
+    assert list(testbed.node.call(lambda: list(conntrack.answered_dnat(Family.V6)))) == []

@@ -34,11 +34,10 @@ def test_chains_are_parsed_with_their_hook_and_rules() -> None:
     assert Listing(TABLE).chains == {"empty": [], "nat-output": [hook, "jump translate"]}
 
 
-def test_elements_are_parsed_with_their_values_and_packet_counts() -> None:
+def test_elements_are_parsed_with_their_values() -> None:
     listing = Listing(TABLE)
 
     assert listing.elements["tcp-endpoints"]["10.96.0.1 . 80 . 1"] == "10.64.0.2 . 8080"
-    assert listing.packets["tcp-endpoints"] == {"10.96.0.1 . 80 . 0": 3, "10.96.0.1 . 80 . 1": 0}
 
 
 def test_elements_with_a_timeout_are_omitted() -> None:
@@ -73,12 +72,6 @@ def test_duration_is_normalized_to_seconds() -> None:
 def test_table_is_dormant_only_if_it_has_the_dormant_flag() -> None:
     assert Listing("table ip onenth {\n\tflags dormant\n}\n").is_dormant is True
     assert Listing(TABLE).is_dormant is False
-
-
-def test_element_without_a_counter_has_a_packet_count_of_zero() -> None:
-    text = "table ip t {\n\tset s {\n\t\ttypeof ip saddr\n\t\telements = { 10.0.0.1 }\n\t}\n}\n"
-
-    assert Listing(text).packets == {"s": {"10.0.0.1": 0}}
 
 
 def test_chain_is_parsed_despite_table_flags_and_a_nested_anonymous_chain() -> None:
