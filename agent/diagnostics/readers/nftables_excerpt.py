@@ -215,7 +215,7 @@ def _set(family: Family, table: str, name: str) -> str:
     elements = nftables_netlink.all_elements(family, table, name)
     keys = sorted({(_value(each[_ELEMENT_KEY]), _ELEMENT_FLAGS not in each) for each in elements})
     is_intervals = not all(is_start for _, is_start in keys)
-    networks = []
+    networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
     for (key, is_start), (end, _) in itertools.pairwise([*keys, (b"", False)]):
         if is_start and len(key) in {4, 16}:
             first = last = ipaddress.ip_address(key)
