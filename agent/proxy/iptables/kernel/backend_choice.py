@@ -60,6 +60,8 @@ PRIVILEGE_ERRORS = (
 #: Error messages that indicate a kernel without IPv6 or without netfilter's netlink sockets.
 _UNSUPPORTED_ERRORS = tuple(map(os.strerror, (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)))
 INSTALL_REMEDY = "install the iptables package (Alpine: iptables and iptables-legacy)"
+#: Each binary is asked only once, as many components look for the tools.
+_versions: dict[Path, str] = {}
 
 
 class Backend(enum.Enum):
@@ -300,6 +302,8 @@ def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
     path = find(backend.program)
     if path is None:
         return None
-    result = runner.run([str(path), "iptables", "--version"], timeout=_VERSION_TIMEOUT_SECONDS)
-    # For example "iptables v1.8.9 (legacy)".
-    return Tool(backend, path, result.out.partition(" v")[2].partition(" ")[0])
+    if not _versions.get(path):
+        result = runner.run([str(path), "iptables", "--version"], timeout=_VERSION_TIMEOUT_SECONDS)
+        # For example "iptables v1.8.9 (legacy)".
+        _versions[path] = result.out.partition(" v")[2].partition(" ")[0]
+    return Tool(backend, path, _versions[path])

@@ -400,3 +400,12 @@ def test_host_problem_suggests_a_fix_and_blames_no_rule(stderr: str, advice: str
 
     assert advice in str(error)
     assert error.kind is not RestoreErrorKind.INPUT
+
+
+def test_a_binary_is_asked_for_its_version_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend_choice, "find", lambda name: Path("/asked-once", name))
+    runner = FakeRunner(*2 * [ToolResult(0, "iptables v1.8.9 (legacy)\n", "")])
+
+    tools = [*backend_choice.available_tools(runner), *backend_choice.available_tools(runner)]
+
+    assert ([tool.version for tool in tools], len(runner.calls)) == (4 * ["1.8.9"], 2)
