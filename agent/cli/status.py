@@ -47,6 +47,7 @@ def as_text(status: Status) -> Iterator[str]:
     """Yield the text output, wrapped to 80 columns."""
     yield from wrap_paragraph(status.summary, 0, 2)
     yield from _section("failed connections", map(str, status.failing_services))
+    yield from _section("earlier failures", map(str, status.past_failures))
     yield ""
     for name, value in status.facts.items():
         yield from _field(name, value)

@@ -62,6 +62,7 @@ def service_elements(
     for destination in destinations:
         port = destination.port
         if port.cluster_ip:
+            elements.add((sets.CLUSTER_IPS, (port.cluster_ip,)))
             elements.update((sets.EJECTED, (port.cluster_ip, ip)) for ip in destination.ejected)
         elements.update(_unavailable(destination))
         retry_sets, eject_sets = _set_names(destination, level)

@@ -18,7 +18,8 @@ class RuleWriter:
     Attributes:
         missing: The optional features that the last rules had to do without.
         timeouts: The node's conntrack timeouts, as copied into those rules.
-        comments: The comments of those rules, by chain.
+        service_cidrs: The ranges of cluster IPs to put in the next rules.
+        comments: The comments of the last rules, by chain.
         base_chains: The names of the chains that are attached to a hook.
     """
 
@@ -34,6 +35,7 @@ class RuleWriter:
         needs_raw_sockets = level >= FailoverLevel.EJECT
         self.missing = {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         self.timeouts: Mapping[str, int] = {}
+        self.service_cidrs: tuple[str, ...] = ()
         self.comments: Mapping[str, list[str]] = {}
         self.base_chains: list[str] = []
         self._kernel = kernel
@@ -72,6 +74,7 @@ class RuleWriter:
             self.timeouts,
             self._masquerade_bit,
             lets_node_out=self._lets_node_out,
+            service_cidrs=self.service_cidrs,
             missing=self.missing,
         )
         self.comments = rules.rule_comments(commands)

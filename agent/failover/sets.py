@@ -6,7 +6,7 @@
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.proxy.state.failures import Reason
+from agent.proxy.state.failures import OUTAGE_REASONS, Reason
 
 if TYPE_CHECKING:
     from agent.proxy.state.model import FailoverLevel
@@ -20,6 +20,7 @@ Element = tuple[str, SetKey]
 
 SLOTS = range(5)
 NODE_IPS = "node-ips"
+CLUSTER_IPS = "cluster-ips"
 EJECTED = "ejected"
 NOT_RANDOM = "not-random"
 #: One map per slot, from a destination to the IP of its alternate in that slot.
@@ -63,6 +64,7 @@ def _by_destination(name: str, *value: type) -> dict[str, StaticSet]:
 
 STATIC_SETS: dict[str, StaticSet] = {
     NODE_IPS: StaticSet((str,)),
+    CLUSTER_IPS: StaticSet((str,)),
     **_by_destination("retry-tcp"),
     **_by_destination(NOT_RANDOM),
     **_by_destination(ALTERNATE_PORT, int),
@@ -117,7 +119,11 @@ INVALID_TCP = DynamicSet("invalid-tcp", 60)
 INVALID_OTHER = DynamicSet("invalid-other", INVALID_TCP.seconds)
 
 #: The sets that count each destination's failed connections. Each has an overflow counter.
-TALLIES = {reason: f"tally-{reason}".replace("_", "-") for reason in Reason}
+TALLIES = {each: f"tally-{each}".replace("_", "-") for each in (*OUTAGE_REASONS, Reason.RECOVERED)}
+#: The sets that hold some of each tally's clients.
+CLIENTS = {each: f"clients-{each}".replace("_", "-") for each in TALLIES}
+MISDIRECTED = "clients-misdirected"
+HAS_ANSWERED = "has-answered"
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.

@@ -4,14 +4,13 @@ import datetime as dt
 import enum
 import heapq
 import ipaddress
-from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from agent.addresses import Family, split_endpoint
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
-from agent.proxy.state.failures import InvalidFlow, Reason
+from agent.proxy.state.failures import InvalidFlow, severity, take_turns
 from agent.proxy.state.model import DetectLocal, NodeConfig
 
 if TYPE_CHECKING:
@@ -30,6 +29,10 @@ UNANSWERED_ADVICE = (
 )
 #: How many Services, objects or cases the status lists for each kind of problem and IP family.
 MAX_LISTED = 100
+#: Failures that are up to this far apart are equally recent, as they are only counted periodically.
+_RECENCY_SECONDS = 10
+#: An outage ends after this long without a failure.
+QUIET_SECONDS = 60
 _POD_DETECTION = {
     None: "not detected: no traffic is treated as coming from pods",
     DetectLocal.CIDR: "detected by source CIDR",
@@ -218,9 +221,12 @@ class FailureCount(msgspec.Struct, frozen=True):
 
     Attributes:
         service: ``namespace/name``, with ``*`` for either if too many fail to list them all.
+            For an unallocated cluster IP, it is that IP.
         port: The number and protocol, such as ``53/UDP``.
         age: The seconds since the first failure was counted.
         idle: The seconds since the latest failure.
+        clients: Up to three of the latest clients.
+        endpoints: Up to three endpoints that didn't reply.
     """
 
     service: str
@@ -229,34 +235,43 @@ class FailureCount(msgspec.Struct, frozen=True):
     connections: int
     age: int
     idle: int
+    clients: tuple[str, ...] = ()
+    endpoints: tuple[str, ...] = ()
 
     @property
-    def is_recovered(self) -> bool:
-        """Whether the connections succeeded after a retry."""
-        return self.reason == Reason.RECOVERED
+    def is_harmless(self) -> bool:
+        """Whether the clients have retried, or are probably a load balancer's health checks."""
+        return not severity(self.reason)
+
+    is_recovered = is_harmless
+
+    @property
+    def parties(self) -> str:
+        """The clients and silent endpoints, such as ``from 10.1.0.5; no reply from 10.1.2.7``."""
+        lists = ("from", self.clients), ("no reply from", self.endpoints)
+        return "; ".join(f"{label} {', '.join(names)}" for label, names in lists if names)
 
 
-class FailingService(FailureCount, frozen=True):
-    """One node's ``FailureCount``."""
+class FailingService(FailureCount, frozen=True, kw_only=True):
+    """One node's ``FailureCount``. Timestamps are in RFC 3339 format."""
 
     target: str  # ``service`` with the port's name, if it has one: ``namespace/name:port``
-    since: str  # when the first failure was counted, as an RFC 3339 timestamp
+    since: str  # when the first failure was counted
+    until: str = ""  # when the last one was, if the outage has ended
 
     def __str__(self) -> str:
-        count = f"{self.connections:,} since {self.since}, last {self.idle} s ago"
-        return f"{self.service} {self.port}: {self.reason}, {count}"
+        end = f" until {self.until}" if self.until else f", last {self.idle} s ago"
+        count = f"{self.connections:,} since {self.since}{end}"
+        return f"{self.service} {self.port}: {self.reason}, {count}, {self.parties}".rstrip(", ")
 
 
 def worst_first[Row: FailureCount](rows: Iterable[Row]) -> list[Row]:
-    """Sort failures before retries. Namespaces take turns, so that none fills a shortened list."""
-    turns: Counter[tuple[bool, str]] = Counter()
-
-    def next_turn(row: Row) -> tuple[bool, int]:
-        group = row.is_recovered, row.service.partition("/")[0]
-        turns[group] += 1
-        return row.is_recovered, turns[group]
-
-    return sorted(sorted(rows, key=lambda row: -row.connections), key=next_turn)
+    """Sort by severity, then those that still fail before the quiet ones, then by size."""
+    return take_turns(
+        sorted(rows, key=lambda row: -row.connections),
+        rank=lambda row: (-severity(row.reason), min(row.idle, QUIET_SECONDS) // _RECENCY_SECONDS),
+        namespace=lambda row: row.service.partition("/")[0],
+    )
 
 
 class Status(msgspec.Struct, frozen=True, rename="camel"):
@@ -277,6 +292,7 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     other_nodes: OtherNodes = OtherNodes()
     conditions: tuple[ActiveCondition, ...] = ()  # most urgent first
     failing_services: tuple[FailingService, ...] = ()  # in the last minute; see ``worst_first``
+    past_failures: tuple[FailingService, ...] = ()  # those that have ended within the last hour
     failures_not_counted: str = ""  # why that list may be empty although Services fail
     invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
 

@@ -3,11 +3,11 @@
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.proxy.state.failures import Reason, latest_flows
+from agent.proxy.state.failures import MISDIRECTED_REASONS, OUTAGE_REASONS, Reason, latest_flows
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
-from agent.report.agent_status import FailingService, rfc3339, worst_first
-from agent.report.outages import QUIET_SECONDS, Outages
+from agent.report.agent_status import QUIET_SECONDS, FailingService, rfc3339, worst_first
+from agent.report.outages import Outages
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,22 +43,35 @@ class FailureReporter:
             return
         self._invalid[event.family] = event.invalid_flows
         for failure, series in self._outages.add(event.counts).items():
-            if failure.service.name and failure.reason is not Reason.RECOVERED:
+            if failure.service.name and failure.reason in OUTAGE_REASONS:
                 self._announce(failure, self._describe(failure, series))
 
     def measure(self) -> dict[tuple[str, ...], float]:
-        """Return the series of ``onenth_service_failures_total``."""
+        """Return the series of ``onenth_service_failures_total``.
+
+        That leaves out misdirected clients, which could choose the values of its labels.
+        """
         if not self._names_services:
-            return {("", "", "", reason): total for reason, total in self._outages.totals.items()}
+            totals = self._outages.totals
+            return {
+                ("", "", "", each): totals[each]
+                for each in totals
+                if each not in MISDIRECTED_REASONS
+            }
         return {
             (key.service.namespace, key.service.name, key.port, key.reason): series.total
             for key, series in self._outages.recent().items()
+            if key.reason not in MISDIRECTED_REASONS
         }
 
     def failing_services(self) -> tuple[FailingService, ...]:
         """Return the ongoing outages, the worst first."""
         rows = (self._describe(*item) for item in self._outages.ongoing().items())
         return tuple(worst_first(rows))
+
+    def past_failures(self) -> tuple[FailingService, ...]:
+        """Return the outages that have ended within the last hour, the worst first."""
+        return tuple(worst_first(self._describe(*item) for item in self._outages.ended()))
 
     def not_counted(self) -> str:
         """Return why failures aren't counted, or an empty string if they are."""
@@ -97,6 +110,9 @@ class FailureReporter:
     def _describe(self, failure: Failure, series: Series) -> FailingService:
         now = self._health.monotonic()
         service = f"{failure.service.namespace or '*'}/{failure.service.name or '*'}"
+        if failure.reason is Reason.UNALLOCATED_IP:
+            service = failure.service.name or "*"
+        idle = now - series.last
         return FailingService(
             service=service,
             target=failure.target or service,
@@ -105,5 +121,8 @@ class FailureReporter:
             connections=series.count,
             since=rfc3339(self._health.wall() - (now - series.since)),
             age=round(now - series.since),
-            idle=round(now - series.last),
+            idle=round(idle),
+            until=rfc3339(self._health.wall() - idle) if idle > QUIET_SECONDS else "",
+            clients=series.clients,
+            endpoints=series.endpoints,
         )

@@ -4,7 +4,8 @@ A *series* is a Service port and a reason for failing. An *outage* is a run of i
 a quiet minute in between.
 
 Tenants decide how many Services fail, so the number of series is bounded. A failure that finds no
-room is counted without the Service's name or, if necessary, without its namespace too.
+room is counted without the Service's name or, if necessary, without its namespace too. Outages
+that outlive their series are kept in a history, which is bounded as well.
 """
 
 from collections import Counter
@@ -12,21 +13,36 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.failures import Failure, Reason
+from agent.proxy.state.failures import (
+    OUTAGE_REASONS,
+    Failure,
+    Reason,
+    first_named,
+    severity,
+    take_turns,
+)
+from agent.report.agent_status import QUIET_SECONDS
+from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-#: An outage ends after this long without a failure, and its series is removed after the other.
-QUIET_SECONDS = 60.0
+#: A series is removed after this long without a failure.
 _FORGET_SECONDS = 900.0
+#: How long the history keeps an outage, and how many it keeps in all and per series.
+_HISTORY_SECONDS = 3600.0
+_MAX_HISTORY = 400
+_MAX_HISTORY_PER_SERIES = 3
 #: An outage is worth announcing once this much time separates its first and latest failure.
 _LASTING_SECONDS = 30.0
-#: Recovered connections have limits of their own, because one dead node causes them at hundreds of
-#: Services, which would crowd out the real failures.
+#: Each lesser reason has limits of its own. One dead node causes retries at hundreds of Services,
+#: and one scan as many wrong ports, which would crowd out the real failures.
 _MAX_PER_NAMESPACE = 20
 _MAX_FAILING = 400
-_MAX_RECOVERED = 100
+_MAX_LESSER = 100
+
+#: A namespace or None for the node, and a lesser reason or None for all others.
+type _Quota = tuple[str | None, Reason | None]
 
 
 @dataclass
@@ -37,6 +53,8 @@ class Series:
     last: float
     count: int = 0
     total: int = 0
+    clients: tuple[str, ...] = ()
+    endpoints: tuple[str, ...] = ()
 
     @property
     def is_lasting(self) -> bool:
@@ -55,11 +73,13 @@ class Outages:
         self.totals = dict.fromkeys(Reason, 0)
         self._clock = clock
         self._series: dict[Failure, Series] = {}
-        self._sizes: Counter[tuple[str | None, bool]] = Counter()  # series per quota
+        self._sizes: Counter[_Quota] = Counter()  # series per quota
+        self._history: list[tuple[Failure, Series]] = []
 
     def add(self, counts: Mapping[Failure, int]) -> dict[Failure, Series]:
         """Record new failures, and return the outages that have just become lasting ones."""
         now = self._clock()
+        known = len(self._history)
         self._make_room(counts)
         lasting = {}
         for failure, count in counts.items():
@@ -70,19 +90,30 @@ class Outages:
 
             series = self._series[key]
             if now - series.last > QUIET_SECONDS:
+                self._history.append((key, series))
                 series = self._series[key] = Series(now, now, total=series.total)
             was_lasting = series.is_lasting
             series.last = now
             series.count += count
             series.total += count
+            series.clients = first_named((*failure.clients, *series.clients))
+            series.endpoints = first_named((*failure.endpoints, *series.endpoints))
             self.totals[key.reason] += count
             if series.is_lasting and not was_lasting:
                 lasting[key] = series
+        if len(self._history) > known:
+            self._trim_history()
         return lasting
 
     def ongoing(self) -> dict[Failure, Series]:
         """Return the series whose outage hasn't ended."""
         return self.recent(QUIET_SECONDS)
+
+    def ended(self) -> list[tuple[Failure, Series]]:
+        """Return the outages that have ended within the last hour."""
+        now = self._clock()
+        outages = *self._series.items(), *self._history
+        return [each for each in outages if QUIET_SECONDS < now - each[1].last <= _HISTORY_SECONDS]
 
     def recent(self, seconds: float = _FORGET_SECONDS) -> dict[Failure, Series]:
         """Return the series that have had a failure in the last ``seconds``."""
@@ -99,8 +130,20 @@ class Outages:
             quotas = _quotas(key)
             is_in_the_way = any(self._sizes[each] + wanted[each] > quotas[each] for each in quotas)
             if now - series.last > _FORGET_SECONDS or (is_in_the_way and key not in counts):
-                del self._series[key]
+                self._history.append((key, self._series.pop(key)))
                 self._sizes -= Counter(quotas.keys())
+
+    def _trim_history(self) -> None:
+        """Keep the largest outages, so that stray failures can't push out the one that mattered."""
+        start = self._clock() - _HISTORY_SECONDS
+        recent = [each for each in self._history if each[1].last >= start]
+        recent.sort(key=lambda each: (-each[1].count, -each[1].last))
+        groups = group_by(recent, lambda each: each[0]).values()
+        kept = [each for group in groups for each in group[:_MAX_HISTORY_PER_SERIES]]
+        kept = take_turns(
+            kept, lambda each: (-severity(each[0].reason),), lambda each: each[0].service.namespace
+        )
+        self._history = kept[:_MAX_HISTORY]
 
     def _key_with_room(self, failure: Failure) -> Failure:
         """Return the most specific series that exists or can be added."""
@@ -111,12 +154,10 @@ class Outages:
         return Failure(Key("", ""), "", failure.reason)
 
 
-def _quotas(key: Failure) -> dict[tuple[str | None, bool], int]:
+def _quotas(key: Failure) -> dict[_Quota, int]:
     """Map the quotas that a series counts against, the node's and its namespace's, to limits."""
-    is_recovered = key.reason is Reason.RECOVERED
-    quotas: dict[tuple[str | None, bool], int] = {
-        (None, is_recovered): _MAX_RECOVERED if is_recovered else _MAX_FAILING
-    }
+    lesser = None if key.reason in OUTAGE_REASONS else key.reason
+    quotas: dict[_Quota, int] = {(None, lesser): _MAX_LESSER if lesser else _MAX_FAILING}
     if key.service.name:
-        quotas[key.service.namespace, is_recovered] = _MAX_PER_NAMESPACE
+        quotas[key.service.namespace, lesser] = _MAX_PER_NAMESPACE
     return quotas

@@ -186,6 +186,7 @@ class Reporter:
                 other_nodes=self._failover.other_nodes,
                 conditions=conditions,
                 failing_services=self._failures.failing_services(),
+                past_failures=self._failures.past_failures(),
                 failures_not_counted=self._failures.not_counted(),
                 invalid_flows=self._failures.invalid_flows(),
             )

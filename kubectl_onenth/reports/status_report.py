@@ -20,6 +20,7 @@ from kubectl_onenth.reports.cluster_report import (
     note_lines,
 )
 from kubectl_onenth.reports.failing_services import (
+    ClientNames,
     FailingRow,
     check_failing,
     failing_lines,
@@ -45,7 +46,7 @@ class NodeStatus(Status, frozen=True):
 
     def __post_init__(self) -> None:
         check_counts(self.pending.values())
-        check_failing(self.failing_services)
+        check_failing((*self.failing_services, *self.past_failures))
         for family in self.families:
             check_counts((family.services, family.endpoints))
 
@@ -88,6 +89,7 @@ class StatusReport(ClusterReport, frozen=True):
     notes: list[NodeNote]
     unserved: list[NodeNote]
     failing_services: list[FailingRow]
+    past_failures: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
         """Yield the nodes, the failing Services, and the sections of problems and notes."""
@@ -96,13 +98,14 @@ class StatusReport(ClusterReport, frozen=True):
         yield Line()
         yield from table(header, rows)
         yield from failing_lines(self.failing_services, wide=wide)
+        yield from failing_lines(self.past_failures, wide=wide, ended=True)
         yield from note_lines("Problems", self.problems, wide=wide)
         yield from note_lines("Not served", self.unserved, wide=wide)
         yield from note_lines("Notes", self.notes, wide=wide)
 
 
 def status_report(
-    responses: Sequence[tuple[ClusterNode, Status | NoResponse]],
+    responses: Sequence[tuple[ClusterNode, Status | NoResponse]], clients: ClientNames | None = None
 ) -> StatusReport:
     """Build the report from each node's response, listing healthy nodes last."""
     rows = [_node_row(node, response) for node, response in responses]
@@ -118,7 +121,10 @@ def status_report(
         verdict = "no node responded"
 
     statuses = {name: status for name, status in by_name if isinstance(status, Status)}
-    failing = merge_failing({name: status.failing_services for name, status in statuses.items()})
+    failing = merge_failing(
+        {name: each.failing_services for name, each in statuses.items()}, clients
+    )
+    past = merge_failing({name: each.past_failures for name, each in statuses.items()}, clients)
     refused, unserved = merge_unserved({name: each.unserved for name, each in statuses.items()})
     clauses = verdict, _ejection_verdict(statuses.values()), refused, failing_verdict(failing)
     verdict = "; ".join(filter(None, clauses))
@@ -130,6 +136,7 @@ def status_report(
         notes=group_notes({row.node: row.notes for row in rows}),
         unserved=unserved,
         failing_services=failing,
+        past_failures=past,
     )
 
 

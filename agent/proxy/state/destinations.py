@@ -132,6 +132,7 @@ class Destinations:
     Attributes:
         node_ips: The IPs that node ports are served on.
         node_name: This node's name, or "" before the first update.
+        service_cidrs: The ranges of cluster IPs, if the agent watches them.
         quarantined: Services that are in the index but have no rules, because the kernel rejected
             them.
     """
@@ -139,6 +140,7 @@ class Destinations:
     def __init__(self) -> None:
         self.node_ips = frozenset[str]()
         self.node_name = ""
+        self.service_cidrs: tuple[str, ...] = ()
         self.quarantined: frozenset[Key] = frozenset()
         self._by_service: dict[Key, tuple[PortEndpoints, ...]] = {}
         self._by_address: dict[SocketAddress, PortEndpoints] = {}
@@ -166,6 +168,11 @@ class Destinations:
     def is_cluster_ip(self, ip: str) -> bool:
         """Return whether a Service has this cluster IP."""
         return ip in self._by_cluster_ip
+
+    def owner_of(self, cluster_ip: str) -> Key | None:
+        """Return the Service that has this cluster IP, if any."""
+        destination = self._by_cluster_ip.get(cluster_ip)
+        return destination.port.service if destination else None
 
     def of_service(self, key: Key) -> tuple[PortEndpoints, ...]:
         """Return a Service's ports, or an empty tuple if it isn't in the index."""
@@ -195,6 +202,7 @@ class Destinations:
         self._generation = pending.generation
         self._zone = pending.node.zone
         self.node_name = pending.node.name
+        self.service_cidrs = pending.node.service_cidrs
         for change in pending.changes:
             self._replace(change)
         return pending.changes

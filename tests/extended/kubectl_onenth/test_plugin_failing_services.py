@@ -8,10 +8,18 @@ from tests.support.kubectl_onenth.exec_cluster import FakeNode
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
 
 
-def failing(service, reason="no_endpoints", *, connections=30, age=10, idle=5):
+def failing(service, reason="no_endpoints", *, connections=30, age=10, idle=5, **fields):
     since = "2026-01-31T12:04:50Z"
     return FailingService(
-        service, "80/TCP", reason, connections, age, idle, target=f"{service}:http", since=since
+        service,
+        "80/TCP",
+        reason,
+        connections,
+        age,
+        idle,
+        target=f"{service}:http",
+        since=since,
+        **fields,
     )
 
 
@@ -40,6 +48,36 @@ def test_failures_are_merged_over_the_nodes_and_leave_the_exit_status_alone(clus
         "shop/cart  80/TCP  recovered     900          10s    5s    a",
     ]
     assert result.exit_code == 0
+
+
+def test_ended_outages_follow_the_ongoing_ones_and_stay_off_the_first_line(cluster):
+    past = failing("shop/db", age=3000, idle=2400), failing("shop/db", age=600, idle=300)
+    overlapping = (failing("shop/db", age=900, idle=590),)
+    cluster.reset(
+        [node("a", failing("shop/web"), past_failures=past), node("b", past_failures=overlapping)]
+    )
+
+    first, *lines = kubectl_onenth(cluster, "status").stdout.splitlines()
+
+    assert first == "healthy on all 2 nodes; connections fail to shop/web"
+    assert lines[lines.index("Ended in the last hour") + 1 :] == [
+        "SERVICE  PORT    REASON        CONNECTIONS  BEGAN    ENDED    NODES",
+        "shop/db  80/TCP  no_endpoints  60           15m ago  5m ago   a, b",
+        "shop/db  80/TCP  no_endpoints  30           50m ago  40m ago  a",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("reason", "clause"),
+    [("wrong_node", ""), ("wrong_port", "; nothing serves calls to shop/web 80/TCP")],
+)
+def test_first_line_blames_no_service_for_a_call_to_the_wrong_place(cluster, reason, clause):
+    cluster.reset([node("a", failing("shop/web", reason))])
+
+    output = kubectl_onenth(cluster, "status").stdout
+
+    assert output.startswith(f"healthy on a{clause}\n")
+    assert reason in output
 
 
 def test_top_shows_only_the_failures_of_the_selected_service(cluster):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.failover.elements import add_commands, all_elements, service_elements, stale_alternates
-from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
+from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, CLUSTER_IPS, Element
 from agent.proxy.state.model import Algorithm, FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
@@ -36,9 +36,9 @@ STICKY: dict[str, Any] = {"sessionAffinity": "ClientIP"}
 
 
 def elements(level: FailoverLevel, *endpoints: Any, **service: Any) -> set[Element]:
-    """Create one Service and return its elements at ``level``, excluding the alternate maps."""
+    """Create one Service and return its elements at ``level``, except for alternates and IPs."""
     written = all_elements(IndexedStore().put(*endpoints, **service).destinations, level)
-    return {element for element in written if element[0] not in ALTERNATE_MAPS}
+    return {element for element in written if element[0] not in {*ALTERNATE_MAPS, CLUSTER_IPS}}
 
 
 def alternates(written: Iterable[Element], ip: str = "10.96.0.1") -> dict[str, object]:
@@ -71,14 +71,15 @@ def test_set_membership_depends_on_the_failover_level_and_protocol(
     ("level", "annotation"),
     [(RETRY, ""), (RETRY, "full"), (EJECT, ""), (EJECT, "retry"), (FailoverLevel.FULL, "eject")],
 )
-def test_sticky_service_has_no_elements_below_full(
+def test_sticky_service_has_no_failover_below_full(
     level: FailoverLevel, annotation: str, algorithm: Algorithm
 ) -> None:
     indexed = IndexedStore()
     indexed.put(A, B, type="NodePort", node_port=30080, failover=annotation, **STICKY)
     (destination,) = indexed.destinations
     destination = replace(destination, port=replace(destination.port, algorithm=algorithm))
-    assert service_elements([destination], level, {}, index=indexed.destinations) == set()
+    written = service_elements([destination], level, {}, index=indexed.destinations)
+    assert written == {("cluster-ips", ("10.96.0.1",))}
 
 
 def test_raised_sticky_service_has_the_same_elements_as_on_a_node_at_full() -> None:
@@ -158,7 +159,7 @@ def test_node_port_has_no_elements_while_another_service_uses_that_port_on_a_nod
     indexed.store.put_service(decoded.service("old", "10.96.0.2", ports=[{"port": 30080}], **older))
     shared = all_elements(indexed.sync().destinations, RETRY)
     assert {fields[0] for _, fields in alone} == {"10.96.0.1", 30080}
-    for_counting = {"no-endpoints-tcp", "external-tcp"}
+    for_counting = {"no-endpoints-tcp", "external-tcp", "cluster-ips"}
     assert {fields[0] for name, fields in shared if name not in for_counting} == {"10.96.0.1"}
     assert all_elements(indexed.delete("old").destinations, RETRY) == alone
 

@@ -441,7 +441,10 @@ def test_new_table_is_filled_in_steps_and_reported_at_the_end() -> None:
 
 def test_stop_deletes_only_the_alternates(harness: Harness) -> None:
     harness.syncer.stop()
-    assert harness.table.present == {("retry-tcp", ("10.96.0.1", 80))}
+    assert harness.table.present == {
+        ("retry-tcp", ("10.96.0.1", 80)),
+        ("cluster-ips", ("10.96.0.1",)),
+    }
 
 
 def test_set_counts_as_full_for_a_minute_after_its_last_overflow() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.failover.tally import Tally
+from agent.failover.tally import Silences, Tally
 
 KEY = ("10.96.0.1", 80, 6)
 
@@ -29,6 +29,10 @@ def test_element_that_expires_and_returns_between_readings_starts_over(count: in
     assert increases((3, 2), (count, 124)) == [3, count]
 
 
+def test_deleted_element_is_forgotten_long_before_it_would_expire() -> None:
+    assert increases((3, 600), None, None, None, (3, 600)) == [3, 0, 0, 0, 3]
+
+
 def test_refresh_whose_packet_is_not_counted_yet_is_no_new_element() -> None:
     assert increases((3, 100), (3, 125), (4, 125)) == [3, 0, 1]
 
@@ -39,3 +43,32 @@ def test_handshakes_fail_only_once_the_silence_has_outlasted_a_reading() -> None
 
 def test_handshakes_in_flight_at_each_reading_never_fail() -> None:
     assert increases((1, 600), (1, 605), (2, 610), awaits_reply=True) == [0, 0, 0]
+
+
+def unanswered(*readings: tuple[int, int, int], has_answered: bool = True) -> list[int]:
+    """Take an endpoint's count, its one client's count and the new recoveries every 5 s."""
+    silences, endpoint = Silences(), (*KEY[:2], "10.1.0.1")
+    return [
+        sum(
+            count.connections
+            for count in silences.advance(
+                {endpoint: (total, 600)},
+                {(*endpoint, "10.1.0.9"): (own, 120)},
+                recovered={KEY: recovered},
+                answered=lambda keys: keys if has_answered else (),
+                now=5.0 * step,
+            )
+        )
+        for step, (total, own, recovered) in enumerate(readings)
+    ]
+
+
+def test_each_recovery_cancels_one_unanswered_handshake() -> None:
+    assert unanswered((10, 10, 4), (20, 20, 5), (20, 20, 0)) == [0, 1, 10]
+
+
+@pytest.mark.parametrize(("has_answered", "expected"), [(True, 0), (False, 3)])
+def test_client_is_shut_out_only_if_the_endpoint_has_served_others_meanwhile(
+    *, has_answered: bool, expected: int
+) -> None:
+    assert unanswered((3, 9, 0), (4, 10, 0), has_answered=has_answered) == [0, expected]

@@ -1,11 +1,19 @@
 """Tests for the record of failing Services, and for the metric, status, log and Event from it."""
 
+import dataclasses
+
 import pytest
 
 from agent.addresses import Family
 from agent.cli.status import as_text
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.failures import Failure, InvalidFlow, Reason
+from agent.proxy.state.failures import (
+    MISDIRECTED_REASONS,
+    OUTAGE_REASONS,
+    Failure,
+    InvalidFlow,
+    Reason,
+)
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import FailoverChecked, FailuresCounted
 from agent.report.agent_status import rfc3339
@@ -13,6 +21,7 @@ from tests.support import decoded
 from tests.support.report.reporting_harness import ReportingHarness
 
 METRIC = "onenth_service_failures_total"
+MEASURED = [reason for reason in Reason if reason not in MISDIRECTED_REASONS]
 
 
 def failure(
@@ -66,6 +75,69 @@ def test_quiet_minute_ends_an_outage_but_not_its_series(harness: Harness) -> Non
     assert harness.series() == {("default", "web", "80/TCP", "refused"): 6}
 
 
+def test_ended_outage_is_kept_for_an_hour_even_if_others_follow(harness: Harness) -> None:
+    since = harness.status.at
+    harness.fail(failure(), seconds=20)
+    until = harness.status.at
+    for _ in range(29):
+        harness.now += 120
+        harness.fail(failure())
+
+    assert f"default/web 80/TCP: refused, 5 since {since} until {until}" in " ".join(
+        harness.text().split()
+    )
+    assert len(harness.status.past_failures) == 3
+    harness.now += 121
+    assert {row.connections for row in harness.status.past_failures} == {1}
+
+
+def test_history_is_bounded_and_one_namespace_does_not_fill_it(harness: Harness) -> None:
+    harness.fail(failure())
+    for minute in range(55):
+        harness.now += 61
+        harness.fail(*(failure(f"web-{minute}-{n}", "noisy") for n in range(20)))
+        harness.fail(*(failure(f"web-{minute}-{n}", "noisy") for n in range(20)))
+
+    assert len(harness.status.past_failures) <= 401
+    assert harness.status.past_failures[1].service == "default/web"
+
+
+def test_service_that_still_fails_comes_before_a_quiet_one(harness: Harness) -> None:
+    harness.fail(failure("quiet"), seconds=50)
+    harness.now += 38
+    harness.fail(failure())
+
+    services = [row.service for row in harness.status.failing_services]
+    assert services == ["default/web", "default/quiet"]
+
+
+def test_status_names_the_three_latest_clients_but_metric_and_event_none(harness: Harness) -> None:
+    for number in range(8):
+        harness.now += 5
+        harness.fail(dataclasses.replace(failure(), clients=(f"10.1.0.{number}",)))
+
+    assert "from 10.1.0.7, 10.1.0.6, 10.1.0.5 " in " ".join(harness.text().split())
+    assert len(harness.notices) == 1
+    assert "10.1.0." not in f"{harness.notices} {harness.series()}"
+
+
+@pytest.mark.parametrize("reason", [each for each in Reason if each not in OUTAGE_REASONS])
+def test_lesser_failure_is_listed_but_never_announced(harness: Harness, reason: Reason) -> None:
+    harness.fail(failure(reason=reason), seconds=300)
+
+    assert [row.reason for row in harness.status.failing_services] == [reason]
+    assert harness.notices == []
+
+
+def test_three_recreate_rollouts_in_five_minutes_are_not_announced(harness: Harness) -> None:
+    for _ in range(3):
+        harness.fail(failure(reason=Reason.NO_ENDPOINTS), seconds=15)
+        harness.now += 85
+
+    assert len(harness.status.past_failures) == 3
+    assert harness.notices == []
+
+
 def test_series_goes_after_15_quiet_minutes(harness: Harness) -> None:
     harness.fail(failure())
     harness.now += 901
@@ -78,7 +150,9 @@ def test_unnamed_series_have_only_the_reason_and_never_go_backwards() -> None:
     harness.now += 901
     harness.fail(failure("c"))
 
-    assert harness.series() == {("", "", "", each): 3 * (each is Reason.REFUSED) for each in Reason}
+    assert harness.series() == {
+        ("", "", "", each): 3 * (each is Reason.REFUSED) for each in MEASURED
+    }
 
 
 def test_namespace_over_its_limit_does_not_hide_another(harness: Harness) -> None:
@@ -102,8 +176,8 @@ def test_namespaces_take_turns_in_the_status(harness: Harness) -> None:
 def test_series_are_bounded_and_lose_no_failure(harness: Harness) -> None:
     harness.fail(*(failure("web", f"ns-{n}", reason) for n in range(5000) for reason in Reason))
 
-    assert len(harness.series()) <= 500 + len(Reason)
-    assert sum(harness.series().values()) == 5000 * len(Reason)
+    assert len(harness.series()) <= 600 + len(MEASURED)
+    assert sum(harness.series().values()) == 5000 * len(MEASURED)
 
 
 def test_recovered_connections_do_not_crowd_out_failures(harness: Harness) -> None:

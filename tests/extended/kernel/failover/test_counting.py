@@ -133,7 +133,8 @@ def no_local_endpoints_is_counted_once_despite_retransmissions(
     for path, udp in itertools.product(("pod cluster-ip", "external node-port"), (False, True)):
         assert cluster.outcomes(service, COUNT, path, udp=udp, seconds=1.5) == {PENDING: COUNT}
 
-    expected = {"no_local_endpoints": 2 * COUNT, "UDP no_local_endpoints": 2 * COUNT}
+    reasons = "no_local_endpoints", "UDP no_local_endpoints", "wrong_node", "UDP wrong_node"
+    expected = dict.fromkeys(reasons, COUNT)
     assert cluster.reported(service) == expected
 
 
@@ -217,15 +218,30 @@ def retries_around_one_bad_endpoint_are_recovered(
     assert cluster.reported(service) == {"recovered": len(bad.connects)}
 
 
-@scenario()
-def partial_silence_looks_like_a_policy_to_impatient_clients(cluster: CountingCluster) -> None:
-    """This is a limit: nothing is reported, although half of the connections fail."""
-    endpoints = [*cluster.silent(1), *cluster.endpoints(1)]
-    service = cluster.service(endpoints, algorithm="round-robin", failover="none")
-    assert cluster.outcomes(service, COUNT, seconds=0.3)[PENDING] >= COUNT / 2
-    until(lambda: cluster.outcomes(service, 1, seconds=0.3) == {endpoints[1].ip: 1})
+@scenario(*FAMILIES)
+def silence_of_one_endpoint_is_counted_if_no_retry_helps(
+    cluster: CountingCluster, family: int
+) -> None:
+    (silent,), (good,) = cluster.silent(1, family), cluster.endpoints(1, family)
+    service = cluster.service([silent, good], algorithm="round-robin", failover="none")
+    with cluster.connect(service, COUNT) as clients:
+        until(lambda: clients.wait(0.3)[good.ip] == COUNT / 2)
 
-    assert cluster.reported(service) == {}
+    assert cluster.reported(service) == {"unanswered": COUNT / 2}
+
+
+@scenario(*FAMILIES)
+def client_outside_the_source_ranges_is_not_blamed_on_missing_endpoints(
+    cluster: CountingCluster, family: int
+) -> None:
+    allowed = cluster.testbed.pods[1].ips[family]
+    ranges = [f"{allowed}/{128 if family == V6 else 32}"]
+    service = cluster.without_endpoints(family, loadBalancerSourceRanges=ranges)
+    for client, count in (("external", COUNT), ("pod", 3)):
+        outcomes = cluster.outcomes(service, count, f"{client} load-balancer", seconds=1.5)
+        assert failures(outcomes.elements()) == count
+
+    assert cluster.reported(service) == {"no_endpoints": 3}
 
 
 @scenario(*FAMILIES)
