@@ -116,7 +116,7 @@ def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple
 
 def _failing_lines(services: Sequence[FailingService]) -> Iterator[tuple[str, str]]:
     for service in services[:_MAX_FAILING]:
-        yield str(service), "dim" if service.is_recovered else "red"
+        yield str(service), "dim" if service.is_harmless else "red"
     if len(services) > _MAX_FAILING:
         yield f"... and {len(services) - _MAX_FAILING:,} more (-o json shows all)", "dim"
     if services:

@@ -243,8 +243,6 @@ class FailureCount(msgspec.Struct, frozen=True):
         """Whether the clients have retried, or are probably a load balancer's health checks."""
         return not severity(self.reason)
 
-    is_recovered = is_harmless
-
     @property
     def parties(self) -> str:
         """The clients and silent endpoints, such as ``from 10.1.0.5; no reply from 10.1.2.7``."""
