@@ -242,7 +242,7 @@ class Config:
         "--api-read-timeout",
         "Reconnect if a watch gets no data for this long (at least 2s), or a list for 2.25 times "
         "as long. An idle watch gets data once a minute, so less than that adds requests.",
-        "65s",
+        "1m5s",
         POSITIVE_DURATION,
     )
     manifests: tuple[str, ...] = setting(
