@@ -16,7 +16,6 @@ import inspect
 import os
 import pathlib
 import re
-import sys
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -88,6 +87,7 @@ class LoadedConfig:
         ignored: A message for each value that was set but has no effect, including the reason.
         file: The path of the configuration file, or None if none was given.
         warnings: Messages about the limitations of the mode that replaces ``mode: ipvs``.
+        arguments: The command's own arguments, from which the configuration can be loaded again.
         fallback: If ``mode: ipvs`` was translated to nftables mode, a function that rebuilds the
             configuration with iptables mode instead. Otherwise None.
     """
@@ -98,6 +98,7 @@ class LoadedConfig:
     ignored: list[str]
     file: pathlib.Path | None
     warnings: list[str]
+    arguments: tuple[str, ...]
     fallback: Callable[[], LoadedConfig] | None
 
     def describe(self) -> list[tuple[str, str, Source]]:
@@ -168,7 +169,7 @@ def load(*arguments: str) -> LoadedConfig:
         params=[*_OPTIONS, *kube_proxy_flags.ACTION_FLAGS],
         context_settings={"token_normalize_func": normalize_flag},
     )
-    return _resolve(command.make_context("onenth", list(arguments)))
+    return _resolve(command.make_context("onenth", list(arguments), obj=arguments))
 
 
 def _load_file_defaults(
@@ -267,6 +268,7 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         ignored=[*ignored, *translation.ignored, *unused_settings(config, values, sources)],
         file=context.params["config"],
         warnings=translation.warnings,
+        arguments=context.obj or (),
         fallback=functools.partial(_resolve, context, FALLBACK_MODE) if has_fallback else None,
     )
 
@@ -445,7 +447,7 @@ class FileWatch:
 
         log = logs.get(file=str(self._loaded.file))
         try:
-            loaded = self._prepare(load(*sys.argv[2:]))  # the flags of 'onenth run'
+            loaded = self._prepare(load(*self._loaded.arguments))
         except OSError as error:
             log.warning("cannot check the configuration file, retrying", error=str(error))
             return []

@@ -44,6 +44,14 @@ def test_changed_config_makes_the_agent_exit_for_a_restart(host: Host, config: P
     assert "0x8000" in agent.rules("KUBE-MARK-MASQ")
 
 
+def test_the_file_is_reloaded_if_its_option_precedes_the_command(host: Host, config: Path) -> None:
+    swap = 'python=$1 module=$3; shift 3; exec "$python" -m "$module" --config "$0" "$@"'
+    agent = host.agent(prefix=["sh", "-c", swap, str(config)]).start()
+    config.write_text("iptables: {masqueradeBit: 15}\n", encoding="utf-8")
+
+    assert (agent.wait(), agent.logs()[-1]["event"]) == (1, CHANGED)
+
+
 def test_invalid_or_unchanged_config_does_not_stop_the_agent(host: Host, config: Path) -> None:
     """SIGHUP rereads a file that is first invalid, then changed only by a comment, then missing.
 

@@ -27,7 +27,6 @@ def _poll(file: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[int], list[s
     """Return a function that watches ``file`` for some simulated seconds, and lists the changes."""
     clock = SimpleNamespace(monotonic=iter(range(1000)).__next__)
     monkeypatch.setattr("agent.proxy.config.loader.time", clock)
-    monkeypatch.setattr("sys.argv", ["onenth", "run", f"--config={file}"])
     watch = FileWatch(load(f"--config={file}"), lambda loaded: loaded)
     return lambda seconds: [key for _ in range(seconds) for key in watch.changed_settings()]
 
