@@ -19,6 +19,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
+import urllib3
 from kubernetes.client import Configuration
 
 from agent import logs
@@ -109,6 +110,8 @@ def load_credentials(
     configuration.tls_server_name = cluster.get("tls-server-name")
     configuration.proxy = cluster.get("proxy-url", "")
     configuration.verify_ssl = not _skips_verification(cluster)
+    if not configuration.verify_ssl:  # the user has asked for it, and kubectl doesn't warn either
+        urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
 
     if "exec" in user and _STATIC_CREDENTIALS.isdisjoint(user):
         user = user | run_plugin(user["exec"], cluster, directory, can_prompt=can_prompt)

@@ -169,7 +169,6 @@ def can_list(connect: Callable[[str], Client], path: str) -> bool:
         return False
 
 
-@pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
 @pytest.mark.parametrize("shape", [*ACCEPTED, *REJECTED])
 def test_a_kubeconfig_works_exactly_if_it_works_with_kubectl(
     directory: Path, server: FakeAPIServer, shape: str
