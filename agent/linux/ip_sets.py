@@ -27,7 +27,7 @@ from agent.linux.netlink import (
 from agent.linux.nftables_netlink import decode_string
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from agent.addresses import Family
 
@@ -76,7 +76,12 @@ class SetUsage(NamedTuple):
 
 def names() -> list[str]:
     """Return the names of all sets."""
-    return [decode_string(item[_NAME]) for item in _list(ipset.IPSET_FLAG_LIST_SETNAME, "")]
+    if not _may_have_sets():
+        return []
+    body = _PROTOCOL + _number(_FLAGS, ipset.IPSET_FLAG_LIST_SETNAME)
+    with NetlinkSocket() as channel:
+        dump = channel.dump_all("listing IP sets", 0, _LIST, body)
+    return [decode_string(value(message, _NAME)) for message in messages(dump)]
 
 
 def existing(candidates: Sequence[str]) -> list[str]:
@@ -97,26 +102,33 @@ def _may_have_sets() -> bool:
         return _HAS_CREATED.is_set() or _MODULE.exists()
 
 
-def usages(prefix: str) -> dict[str, SetUsage]:
-    """Describe each set whose name starts with ``prefix``."""
-    found = {}
-    for item in _list(ipset.IPSET_FLAG_LIST_HEADER, prefix):
-        header = values(item[_DATA], 0)
-        kinds = _DATA_BUCKETS, _DATA_MEMBERS, _DATA_REFERENCES
-        fields = (header.get(kind, b"") for kind in kinds)
-        found[decode_string(item[_NAME])] = SetUsage(*map(int.from_bytes, fields))
-    return found
+def usages(is_wanted: Callable[[str], object]) -> dict[str, SetUsage]:
+    """Describe each set whose name ``is_wanted`` accepts.
 
-
-def _list(flags: int, prefix: str) -> Iterator[dict[int, bytes]]:
-    if not _may_have_sets():
-        return
-    body = _PROTOCOL + _number(_FLAGS, flags)
+    The kernel refuses to swap or destroy a set while it counts the members. One dump of all sets is
+    five times faster than a request for each, but would make other programs fail now and then.
+    """
+    listed = names()
+    selectors = [string(_NAME, name) for name in listed if is_wanted(name)]
+    if not selectors:
+        return {}
+    request = _PROTOCOL + _number(_FLAGS, ipset.IPSET_FLAG_LIST_HEADER)
+    dumps = []
     with NetlinkSocket() as channel:
-        dump = channel.dump_all("listing IP sets", 0, _LIST, body)
-    start = prefix.encode()
-    items = (values(message) for message in messages(dump) if start in message)
-    yield from (item for item in items if item[_NAME].startswith(start))
+        for selector in [b""] if len(selectors) == len(listed) else selectors:
+            try:
+                dumps.append(channel.dump_all("listing IP sets", 0, _LIST, request + selector))
+            except NetlinkError as error:
+                if error.number != errno.ENOENT:
+                    raise
+
+    found = {}
+    for item in map(values, messages(b"".join(dumps))):
+        if is_wanted(name := decode_string(item[_NAME])):
+            header = values(item[_DATA], 0)
+            kinds = _DATA_BUCKETS, _DATA_MEMBERS, _DATA_REFERENCES
+            found[name] = SetUsage(*(int.from_bytes(header.get(kind, b"")) for kind in kinds))
+    return found
 
 
 def create(family: Family, buckets: Mapping[str, int], *, timeout: int) -> dict[str, KernelError]:

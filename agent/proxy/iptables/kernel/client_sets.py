@@ -44,8 +44,8 @@ _RELEASE_POLL_SECONDS = 0.1
 
 def usages(family: Family) -> dict[str, ip_sets.SetUsage]:
     """Describe each of an IP family's client sets. This loads no kernel module."""
-    found = ip_sets.usages(client_set("", family))
-    return {name: use for name, use in found.items() if _OUR_NAME.fullmatch(name)}
+    found, prefix = ip_sets.usages(_OUR_NAME.fullmatch), client_set("", family)
+    return {name: use for name, use in found.items() if name.startswith(prefix)}
 
 
 def buckets_for(clients: int) -> int:

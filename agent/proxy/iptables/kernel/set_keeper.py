@@ -113,7 +113,7 @@ class SetKeeper(Worker):
 
     def has_lost_set(self) -> bool:
         """Return whether another program has destroyed a set since ``provide``."""
-        return bool(self._ready) and not self._ready <= client_sets.usages(self._family).keys()
+        return bool(self._ready) and not self._ready.issubset(ip_sets.names())
 
     def crowded(self) -> set[str]:
         """Return the sets that are as large as they get, and have begun to refuse clients."""
@@ -183,7 +183,7 @@ class SetKeeper(Worker):
         try:
             self._kernel.check_rules("filter", [rule(match_set(name), to=add_to_set(name, 1))])
         except RestoreError as error:
-            if name in client_sets.usages(self._family):
+            if name in ip_sets.names():
                 raise
             raise error_from_errno(f"testing IP set {name}", errno.EAGAIN) from error  # destroyed
 
