@@ -64,6 +64,11 @@ _NO_LIBRARY = Cause(
 _NO_PROTOCOLS = Cause(
     RestoreErrorKind.BROKEN, "/etc/protocols is missing or unreadable: install the netbase package"
 )
+_CRASHED = Cause(
+    RestoreErrorKind.BROKEN,
+    "the binary crashed (Segmentation fault): upgrade it. nft must be 1.1.3 or newer if another"
+    " program on the node uses 1.1.2 or newer",
+)
 _KILLED = Cause(
     RestoreErrorKind.BROKEN,
     "the process was killed, probably by the OOM killer: raise the agent's memory limit",
@@ -102,6 +107,8 @@ def find_cause(status: int, stderr: str) -> Cause | None:
     """
     if status == -signal.SIGKILL:
         return _KILLED
+    if status == -signal.SIGSEGV:
+        return _CRASHED
     for phrase, cause in _CAUSES.items():
         if phrase in stderr:
             return cause

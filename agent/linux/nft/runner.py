@@ -120,8 +120,10 @@ class NftRunner:
 
 
 def error_text(finished: ToolResult) -> str:
-    """Return up to 400 characters of stderr on one line, or the exit status if stderr is empty."""
-    return " ".join(finished.err.split())[:400] or f"exit status {finished.status}"
+    """Return up to 400 characters of stderr on one line, or else what the exit status means."""
+    cause = find_cause(finished.status, "")
+    meaning = cause.advice if cause else f"exit status {finished.status}"
+    return " ".join(finished.err.split())[:400] or meaning
 
 
 def unsupported_expression(commands: str, stderr: str) -> str:

@@ -67,8 +67,8 @@ def probe(runner: Runner) -> Capabilities:
     if len(missing) == len(Family):
         raise HostError(
             f"cannot use nftables mode with nft {version} and Linux"
-            f" {platform.release()}: {missing[Family.V4]}. It requires at least nft 1.0.6 and"
-            " Linux 5.13, with the kernel options listed in docs/compatibility.md."
+            f" {platform.release()}: {missing[Family.V4]}. It requires Linux 5.13, and the nft"
+            " and kernel options listed in docs/compatibility.md."
             " Check these requirements, or set mode to iptables"
         )
     families = [family.value for family in Family if family not in missing]

@@ -32,7 +32,7 @@ class FailingRunner:
         (1, "netlink: Error: Could not process rule: Message too long", "too large", "wmem_max"),
         (2, "utils.c:87: Memory allocation failure", "busy", "memory limit"),
         (-9, "", "broken", "memory limit"),
-        (-11, "", "broken", "Segmentation fault"),
+        (-11, "", "broken", "nft must be 1.1.3 or newer"),
         (3, "Unable to initialize Netlink socket: Too many open files", "busy", "ulimit -n"),
         (1, "/dev/stdin:1:9-11: Error: Could not resolve protocol name", "broken", "netbase"),
         (1, "something new", "broken", "something new"),
