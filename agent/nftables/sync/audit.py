@@ -1,13 +1,15 @@
 """Compare onenth's nftables table with the content that was last written to it.
 
 Polls check the outline of the fixed and shared chains, and that no fixed set or map has been
-flushed. Audits look for a flush of any other chain or map, and once per round, they count all rules
-and elements. Only ``onenth verify`` compares their content, because that takes a listing by nft,
-which is slow and starts over after every commit.
+flushed. Audits look for a flush of any other chain or map. After a foreign commit, a round
+ends by comparing the content with a listing, as ``onenth verify`` does. But nft is slow, and starts
+over after every commit, so if it can't finish, or isn't needed, rules and elements are counted.
 """
 
+import contextlib
 from typing import TYPE_CHECKING
 
+from agent.errors import KernelError
 from agent.linux.nft.listing import Listing, equal
 from agent.nftables.rules.chains import TABLE, declarations
 from agent.proxy.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks, outline_drift
@@ -31,20 +33,24 @@ class Audit(TableChecks):
 
     def __init__(self, kernel: NftablesKernel, rules: DesiredTable) -> None:
         super().__init__(
-            kernel.commits, self._compare_outline, self._find_flushes, self._compare_sizes
+            kernel.commits, self._compare_outline, self._find_flushes, self._compare_contents
         )
         self.handle: int | None = None
         self._kernel = kernel
         self._rules = rules
         self._table = f"{rules.node.family.nft_name} {TABLE}"
         self._fixed_chains: dict[str, ChainOutline] = {}  # just after they were written
-        #: What syncs have changed since ``check_all`` started its listing, or None if it hasn't.
-        self._rewritten: list[TableContent] | None = None
+        #: For each running listing, what syncs have changed since it started.
+        self._rewritten: dict[object, list[TableContent]] = {}
+        #: ``commits.by_others()`` when the whole content was last written or found intact.
+        self._intact_at: int | None = None
 
-    def record_sync(self) -> None:
+    def record_sync(self, *, is_full: bool) -> None:
         """Note what is about to be written, which a running listing may or may not show."""
-        if self._rewritten is not None:
-            self._rewritten += self._rules.changed_content()
+        for rewritten in self._rewritten.values():
+            rewritten.extend(self._rules.changed_content())
+        if is_full:
+            self._intact_at = self._kernel.commits.by_others()
 
     def record_fixed_chains(self, names: Iterable[str]) -> None:
         """Note the rule handles of fixed chains that were just written. Any rewrite changes them.
@@ -55,14 +61,24 @@ class Audit(TableChecks):
 
     def check_all(self) -> Iterator[list[Drift] | None]:
         """Compare every rule and element, and yield None while waiting for the listing."""
-        rewritten = self._rewritten = []
+        commits = self._kernel.commits.by_others()
         listing = self._kernel.start_listing()
+        rewritten = self._rewritten[listing] = []
         try:
             while not listing.done():
                 yield None
         finally:
-            self._rewritten = None
-        yield find_drift(self._rules, listing.result(), self._table, ignored=rewritten)
+            del self._rewritten[listing]
+        drift = find_drift(self._rules, listing.result(), self._table, ignored=rewritten)
+        self._intact_at = None if drift or rewritten else commits
+        yield drift
+
+    def _compare_contents(self) -> Iterator[list[Drift] | None]:
+        if self._intact_at is None or self._intact_at != self._kernel.commits.by_others():
+            with contextlib.suppress(KernelError):  # the next round tries again
+                yield from self.check_all()
+                return
+        yield from self._compare_sizes()
 
     def _compare_outline(self) -> list[Drift]:
         counts = self._rules.shared_rule_counts()

@@ -103,7 +103,7 @@ class NftablesSyncer(FamilySyncer):
             self.rules.restart_round_robins(store)
 
     def _write(self, result: SyncResult) -> None:
-        self._audit.record_sync()
+        self._audit.record_sync(is_full=self._is_table_unknown)
         if self._is_table_unknown:
             self._replace(result)
             self._audit.record_fixed_chains(base_chains(self.node))
@@ -192,8 +192,8 @@ class NftablesSyncer(FamilySyncer):
         """Check the outline of the shared chains, if another program has committed a change."""
         return self._audit.poll()
 
-    def audit(self) -> Iterator[list[Drift]]:
-        """Check that outline, look for flushes, and once per round, count everything."""
+    def audit(self) -> Iterator[list[Drift] | None]:
+        """Check that outline, look for flushes, and once per round, check everything."""
         return self._audit.audit(len(self.rules.services))
 
     def audit_all(self) -> Iterator[list[Drift] | None]:

@@ -91,7 +91,7 @@ class TableChecks:
             another program's commit.
         check_contents: The expensive check. The kernel can't list a part of a map, so instead of
             checking a sample each time, the last audit of each round checks everything. It
-            works in slices, and yields the drift in each.
+            works in slices, and yields the drift in each, or None while it waits.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class TableChecks:
         commits: Commits,
         check_outline: Callable[[], list[Drift]],
         check_flushes: Callable[[], list[Drift]],
-        check_contents: Callable[[], Iterable[list[Drift]]],
+        check_contents: Callable[[], Iterable[list[Drift] | None]],
     ) -> None:
         self._commits = commits
         self._check_outline = check_outline
@@ -114,12 +114,13 @@ class TableChecks:
         """Check the table's outline, unless no other program has committed since it was intact."""
         return self._after_foreign_commit(self._check_outline)
 
-    def audit(self, services: int) -> Iterator[list[Drift]]:
+    def audit(self, services: int) -> Iterator[list[Drift] | None]:
         """Run the next audit of a table with this many Services, until a slice has drift."""
         commits = self._commits.total()
         if commits is not None and commits == self._audited:
             return
         self._progress += sample_size(services)
+        drift: list[Drift] | None
         drift = self._check_outline() or self._after_foreign_commit(self._check_flushes)
         if not drift and self._progress >= services:
             for drift in self._check_contents():

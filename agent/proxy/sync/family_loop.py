@@ -72,6 +72,7 @@ class FamilyLoop:
         self._abandoned: frozenset[SocketAddress] = frozenset()
         self._first_abandoned: frozenset[SocketAddress] = frozenset()
         self._commits_seen: int | None = None
+        self._is_audit_waiting = False
 
     @property
     def can_check(self) -> bool:
@@ -85,7 +86,7 @@ class FamilyLoop:
 
     def next_due_at(self) -> float:
         """Return the monotonic time at which ``step`` has more to do than a poll."""
-        if self._audit and self.can_check:
+        if self._audit and self.can_check and not self._is_audit_waiting:
             return self.clock()
         return min(self.scheduler.sync_at(), self.scheduler.audit_at)
 
@@ -102,6 +103,8 @@ class FamilyLoop:
         turn_ends_at = self.clock() + _AUDIT_TURN_SECONDS
         while self.can_check and self._audit and self.clock() < turn_ends_at:
             next(self._audit, None)
+            if self._is_audit_waiting:  # the next step follows within half a second
+                break
         self.sync_if_due()
 
     def sync_if_due(self) -> None:
@@ -252,6 +255,7 @@ class FamilyLoop:
         is_clean = True
         try:
             for drift in self.syncer.audit():
+                self._is_audit_waiting = drift is None
                 if drift:
                     is_clean = False
                     self.repair(drift, self.clock() - started)

@@ -4,10 +4,12 @@ import contextlib
 import re
 import time
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 from agent.addresses import Family
+from agent.errors import ReadError
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.kernel.program import Nft
@@ -121,6 +123,41 @@ def test_repairing_one_chain_does_not_adopt_a_copy_that_was_restored_meanwhile(
     namespace.call(syncer.sync, updates.store)
 
     assert "translate" in {drift.chain for drift in namespace.call(syncer.poll)}
+
+
+def audit(syncer: NftablesSyncer) -> list[Drift]:
+    return [drift for found in syncer.audit() for drift in found or ()]
+
+
+def with_web(namespace: Namespace, ruleset: RulesetPoller) -> NftablesSyncer:
+    updates = TableUpdates()
+    updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
+    return namespace.call(synced, updates, ruleset)
+
+
+WEB_ELEMENT = "ip onenth services { 10.96.0.1 . tcp . 80"
+
+
+def test_an_audit_finds_an_edit_that_keeps_the_counts(namespace, ruleset):
+    syncer = with_web(namespace, ruleset)
+    namespace.run(["nft", f"delete element {WEB_ELEMENT} }}; add element {WEB_ELEMENT} : drop }}"])
+
+    assert {drift.chain for drift in namespace.call(audit, syncer)} == {"services"}
+
+
+def test_an_audit_takes_no_listing_unless_another_program_has_committed(namespace, ruleset):
+    syncer = with_web(namespace, ruleset)
+
+    with mock.patch.object(Nft, "start_listing", side_effect=AssertionError):
+        assert namespace.call(audit, syncer) == []
+
+
+def test_an_audit_counts_if_the_listing_cannot_finish(namespace, ruleset):
+    syncer = with_web(namespace, ruleset)
+    namespace.run(["nft", "add element ip onenth services { 10.96.0.9 . tcp . 80 : drop }"])
+
+    with mock.patch("agent.nftables.kernel.program.list_table", side_effect=ReadError("timed out")):
+        assert [drift.chain for drift in namespace.call(audit, syncer)] == ["services"]
 
 
 def test_a_changed_hash_seed_is_attributed_to_its_service(namespace: Namespace) -> None:
