@@ -147,10 +147,10 @@ kill: ## repeatedly kill the agent during a full sync while traffic flows (KILLS
 	@hack/setup.sh test-all
 	@ONENTH_KILLS=$(KILLS) $(BIN)/python -m pytest -n 2 tests/extended/kernel/daemon/test_kill.py $(PYTEST_ARGS)
 
-soak: ## check for resource leaks under churn (BACKEND=nft|legacy|nftables, MINUTES=60, SERVICES, RECONNECTS; needs root)
+soak: ## check for resource leaks under churn (BACKEND=nft|legacy|nftables, MINUTES=60, SERVICES, RECONNECTS, FAILING=1; needs root)
 	@hack/setup.sh test-all
 	@$(BIN)/python -m tests.long.soak $(BACKEND:%=--backend %) --services $(SERVICES) \
-	  --minutes $(MINUTES) --reconnects $(RECONNECTS)
+	  --minutes $(MINUTES) --reconnects $(RECONNECTS) $(if $(FAILING),--failing)
 
 flood: ## measure sync and health check latency while the agent's ports are flooded (BACKEND=nft|legacy|nftables; needs root)
 	@hack/setup.sh test-all

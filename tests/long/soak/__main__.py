@@ -27,6 +27,7 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=3.0, help="cluster changes per second")
     parser.add_argument("--backend", choices=(*BACKENDS, NFTABLES), default="nft")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--failing", action="store_true", help="keep calling every Service in vain")
     args = parser.parse_args()
     plan = Plan(**vars(args))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # run the cleanup handlers

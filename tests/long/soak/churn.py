@@ -75,6 +75,10 @@ class Churn:
         )
         action()
 
+    def cluster_ips(self) -> list[str]:
+        """Return every Service's IPv4 cluster IP."""
+        return [str(ipaddress.IPv4Address(_V4 + number)) for number, _ in self._services.values()]
+
     def _create(self, shape: ServiceShape) -> None:
         name = f"svc-{next(self._numbers):07}"
         self._services[name] = (self._free.pop(0), shape)

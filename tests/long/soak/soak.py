@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import functools
 import random
+import socket
 import sys
 import tempfile
 import time
@@ -39,6 +40,7 @@ _MB = 1024 * 1024
 #: a while even after ``Soak._warm_up``.
 _WARM_UP_FRACTION = 0.2
 _READINGS = 400
+_CLIENTS = "198.18.0."
 #: ``Soak._warm_up`` runs ``_RELISTS`` rounds. Each round makes ``_CHANGES`` cluster changes, and
 #: then forces the agent to relist all objects.
 _RELISTS, _CHANGES = 20, 300
@@ -59,6 +61,7 @@ class Plan:
         rate: Cluster changes per second. Ignored if ``reconnects`` is set.
         backend: An iptables backend (``legacy`` or ``nft``), or ``NFTABLES`` for nftables mode.
         seed: Seeds the random choice of changes and faults.
+        failing: Whether to keep calling every Service. No endpoint exists, so all calls fail.
     """
 
     services: int
@@ -67,6 +70,7 @@ class Plan:
     rate: float
     backend: str
     seed: int
+    failing: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -211,8 +215,18 @@ class Soak:
         for _ in range(max(round(seconds * self._plan.rate), 1)):
             self._churn.step()
             time.sleep(1 / self._plan.rate)
+        if self._plan.failing:
+            self._host.namespace.call(self._call_all)
         for path, port in (("/metrics", 10249), ("/statusz", 10249), ("/healthz", 10256)):
             self._agent.get(path, port)
+
+    def _call_all(self) -> None:
+        """Send a SYN to every Service from changing clients, and now and then to a wrong port."""
+        for ip in self._churn.cluster_ips():
+            port = 80 if self._rng.random() < 0.99 else self._rng.randrange(1024, 20_000)
+            with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as client:
+                client.bind((f"{_CLIENTS}{self._rng.randrange(1, 255)}", 0))
+                client.connect_ex((ip, port))
 
     def _run_reconnects(self) -> None:
         every = max(self._plan.reconnects // _READINGS, 1)
@@ -327,7 +341,8 @@ def _enable_routing(namespace: Namespace) -> None:
     namespace.write_sysctl("net/ipv4/ip_forward", 1)
     namespace.write_sysctl("net/ipv6/conf/all/forwarding", 1)
     namespace.run(["ip", "link", "add", "pods", "type", "bridge"])
-    namespace.run(["ip", "link", "set", "pods", "up"])
+    namespace.run(["ip", "link", "set", "pods", "up", "arp", "off"])  # packets just vanish
+    namespace.run(["ip", "address", "add", f"{_CLIENTS}1/24", "dev", "lo"])
     for family in ("-4", "-6"):
         namespace.run(["ip", family, "route", "add", "default", "dev", "pods"])
 
