@@ -61,6 +61,7 @@ _TABLE_FLAGS = 2
 _TABLE_HANDLE = 4
 _DORMANT = 1
 _CHAIN_TABLE = 1
+_CHAIN_HANDLE = 2
 _CHAIN_NAME = 3
 _CHAIN_HOOK = 4
 _CHAIN_POLICY = 5
@@ -165,13 +166,25 @@ def use_counts(family: Family, table: str) -> dict[str, int]:
 
     A goto and an element of a verdict map count as jumps.
     """
-    wanted = table.encode() + b"\0"
-    candidates = (message for message in _dump_chains(family) if wanted in message)
     return {
         decode_string(chain[_CHAIN_NAME]): int.from_bytes(chain.get(_CHAIN_USE, b""), "big")
-        for chain in map(values, candidates)
-        if chain.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in chain
+        for chain in _chains_in(family, table)
     }
+
+
+def regular_chains(family: Family, table: str) -> dict[str, int]:
+    """Map each of a table's chains that isn't a base chain to its handle."""
+    return {
+        decode_string(chain[_CHAIN_NAME]): int.from_bytes(chain[_CHAIN_HANDLE], "big")
+        for chain in _chains_in(family, table)
+        if _CHAIN_HOOK not in chain
+    }
+
+
+def _chains_in(family: Family, table: str) -> Iterator[dict[int, bytes]]:
+    wanted = table.encode() + b"\0"
+    chains = (values(message) for message in _dump_chains(family) if wanted in message)
+    return (each for each in chains if each.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in each)
 
 
 def _dump_chains(family: Family) -> Iterator[bytes]:

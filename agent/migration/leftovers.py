@@ -18,7 +18,7 @@ from agent.linux import nftables_netlink
 from agent.migration import ipvs
 from agent.migration.kube_proxy_process import detect_kube_proxy, kube_proxy_is_running
 from agent.modes import installed_rules
-from agent.proxy.state.model import Proxy
+from agent.proxy.state.model import TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
@@ -41,6 +41,11 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
             keeps_own = rules.mode == config.mode
             yield from rules.leftovers(family, {Proxy.KUBE_PROXY} if keeps_own else set(Proxy))
         yield from ipvs.set_leftovers(family)
+        # 0.2.0's trace table has a chain whose name keeps nft 1.1.6 from loading a saved ruleset.
+        has_trace_table = nftables_netlink.has_table(family, TRACE_TABLE)
+        if has_trace_table and nftables_netlink.existing_chains(family, TRACE_TABLE, ["tunnel"]):
+            delete = functools.partial(nftables_netlink.delete_table, family, TRACE_TABLE)
+            yield Leftover(f"nftables table {family.nft_name} {TRACE_TABLE}", delete)
 
     return LeftoverList(read)
 

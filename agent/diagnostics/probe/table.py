@@ -6,6 +6,9 @@ reaches if no rule stopped it.
 The table stays when a run ends, because deleting a base chain drops every packet that is waiting in
 an NFQUEUE, such as kindnet's. Its rules are the same for every run, and only act on packets that
 are listed in its sets. Those elements expire, so a run that is killed leaves nothing in effect.
+
+New versions of nft reserve new words, and then can't load a table that uses one as a name. Names
+therefore have a hyphen, except for those of hooks, which nft's own sample rulesets give to chains.
 """
 
 import re
@@ -14,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
-from agent.linux.nftables_netlink import rule_counts, set_names
+from agent.linux.nftables_netlink import regular_chains, rule_counts, set_names
 from agent.proxy.state.model import TRACE_TABLE
 
 if TYPE_CHECKING:
@@ -79,10 +82,10 @@ def trace_script(
     table = f"{family.nft_name} {TRACE_TABLE}"
     lines = _declarations(family)
 
-    elements = [("runs", f"{run} timeout {seconds}s")]
+    elements = [("traced-runs", f"{run} timeout {seconds}s")]
     for address, port, protocol, sequence in forgeries:
         keys = (f"{address} . {number}" for number in (sequence, sequence + 1))
-        elements += [("forged", f"{key} timeout {_FORGED_TCP_SECONDS}s") for key in keys]
+        elements += [("forged-ids", f"{key} timeout {_FORGED_TCP_SECONDS}s") for key in keys]
         if protocol == "udp":
             elements.append(("forged-udp", f"{address} . {port} timeout {_FORGED_UDP_SECONDS}s"))
     if forgeries:
@@ -99,7 +102,7 @@ def challenge_script(family: Family, seconds: int, ip: str, sequence: int) -> st
     They belong to no connection, so they would be counted as invalid packets, or leave the node.
     """
     element = f"{ip} . {sequence} timeout {seconds}s"
-    return f"add element {family.nft_name} {TRACE_TABLE} forged {{ {element} }}\n"
+    return f"add element {family.nft_name} {TRACE_TABLE} forged-ids {{ {element} }}\n"
 
 
 def aim_script(family: Family, seconds: int, aims: Iterable[Aim], masquerade_bit: int) -> str:
@@ -111,43 +114,45 @@ def aim_script(family: Family, seconds: int, aims: Iterable[Aim], masquerade_bit
     table, ip = f"{family.nft_name} {TRACE_TABLE}", family.nft_name
     key_type = f"typeof {ip} saddr . tcp sequence"
     lines = [
-        f"add map {table} aims {{ {key_type} : {ip} daddr . tcp dport; flags timeout; }}",
-        f"add set {table} masqueraded {{ {key_type}; flags timeout; }}",
+        f"add map {table} aim-targets {{ {key_type} : {ip} daddr . tcp dport; flags timeout; }}",
+        f"add set {table} to-snat {{ {key_type}; flags timeout; }}",
     ]
     rules = []
     for match, number in (("tcp flags syn", "tcp sequence"), (_IS_UDP_PROBE, _UDP_PAYLOAD)):
         key = f"{ip} saddr . {number}"
-        rules.append(f"{match} {key} @masqueraded meta mark set mark | {1 << masquerade_bit:#x}")
-        rules.append(f"{match} dnat to {key} map @aims")
+        rules.append(f"{match} {key} @to-snat meta mark set mark | {1 << masquerade_bit:#x}")
+        rules.append(f"{match} dnat to {key} map @aim-targets")
     hooks = {hook: f"type nat hook {hook} priority {_AIM_PRIORITY};" for hook in _ENTRY_HOOKS}
     lines += _replace_chains(table, {f"aim-{name}": (hook, rules) for name, hook in hooks.items()})
 
     for source, sequence, endpoint, is_masqueraded in aims:
         key = f"{source} . {sequence} timeout {seconds}s"
         address, port = split_endpoint(endpoint)
-        lines.append(f"add element {table} aims {{ {key} : {address} . {port} }}")
+        lines.append(f"add element {table} aim-targets {{ {key} : {address} . {port} }}")
         if is_masqueraded:
-            lines.append(f"add element {table} masqueraded {{ {key} }}")
+            lines.append(f"add element {table} to-snat {{ {key} }}")
     return "\n".join(lines) + "\n"
 
 
 def undeclared_script(family: Family) -> str:
     """Return an nft script that drops what another version left in the table, or "" if nothing.
 
-    Such a set may keep a saved ruleset from loading. A chain is only emptied, because it may be a
-    base chain.
+    Such a set or chain may keep a saved ruleset from loading. A base chain is only emptied.
 
     Raises:
         KernelError: The table can't be read.
     """
     table, declarations = f"{family.nft_name} {TRACE_TABLE}", _declarations(family)
     declared = set(_DECLARED_NAME.findall("\n".join([*declarations, aim_script(family, 0, (), 0)])))
-    chains = filter(_PLAIN_NAME.fullmatch, rule_counts(family, TRACE_TABLE).keys() - declared)
+    # A chain is deleted by its handle, because its name may have become a keyword.
+    chains = regular_chains(family, TRACE_TABLE).items()
+    lines = [f"delete chain {table} handle {n}" for name, n in chains if name not in declared]
     sets = filter(_PLAIN_NAME.fullmatch, set_names(family, TRACE_TABLE) - declared)
-    lines = [f"flush chain {table} {name}" for name in chains]
     lines += [f"delete set {table} {name}" for name in sets]
-    # A set can only be deleted after the rules that refer to it have been replaced.
-    return "\n".join([*declarations, *lines, ""]) if lines else ""
+    if not (lines or rule_counts(family, TRACE_TABLE).keys() - declared):
+        return ""
+    # Neither can be deleted while a rule refers to it.
+    return "\n".join([f"flush table {table}", *declarations, *lines, ""])
 
 
 def _declarations(family: Family) -> list[str]:
@@ -156,8 +161,8 @@ def _declarations(family: Family) -> list[str]:
     ip = family.nft_name
     lines = [
         f"add table {table}",
-        f"add set {table} runs {{ typeof tcp sequence; flags timeout; }}",
-        f"add set {table} forged {{ typeof {ip} saddr . tcp sequence; flags timeout; }}",
+        f"add set {table} traced-runs {{ typeof tcp sequence; flags timeout; }}",
+        f"add set {table} forged-ids {{ typeof {ip} saddr . tcp sequence; flags timeout; }}",
         f"add set {table} forged-udp {{ typeof {ip} saddr . udp sport; flags timeout; }}",
         # Match names, since a saved ruleset with an index doesn't load without that interface.
         f"add set {table} pod-links {{ typeof meta oifname; flags timeout; }}",
@@ -175,25 +180,25 @@ def _replace_chains(table: str, chains: Mapping[str, tuple[str, list[str]]]) -> 
 
 def _chains(family: Family) -> dict[str, tuple[str, list[str]]]:
     """Map each chain's name to its hook declaration, if it is a base chain, and its rules."""
-    is_traced = f"& {RUN_MASK:#x} @runs goto traced"
+    is_traced = f"& {RUN_MASK:#x} @traced-runs goto start-trace"
     tunnel_ports = ", ".join(map(str, VXLAN_PORTS))
     ip, icmp = family.nft_name, "icmp" if family is Family.V4 else "icmpv6"
     select = [
-        "tcp flags & (syn | rst) != 0 goto handshake",
-        f"{icmp} type echo-reply {ip} daddr . @th,32,32 @forged drop",
+        "tcp flags & (syn | rst) != 0 goto select-handshake",
+        f"{icmp} type echo-reply {ip} daddr . @th,32,32 @forged-ids drop",
         f"{_IS_UDP_PROBE} {_UDP_PAYLOAD} {is_traced}",
-        f"udp length <= {_MAX_TUNNEL_LENGTH} udp dport {{ {tunnel_ports} }} goto tunnel",
+        f"udp length <= {_MAX_TUNNEL_LENGTH} udp dport {{ {tunnel_ports} }} goto select-vxlan",
     ]
     handshake = [
-        f"tcp flags & (rst | ack) == rst {ip} daddr . tcp sequence @forged drop",
+        f"tcp flags & (rst | ack) == rst {ip} daddr . tcp sequence @forged-ids drop",
         f"tcp flags & (syn | ack) == syn tcp sequence {is_traced}",
         f"tcp flags & ack == ack tcp ackseq {is_traced}",
         f"tcp flags & (rst | ack) == rst tcp sequence {is_traced}",
     ]
     chains = {
-        "traced": ("", ["limit rate 1000/second burst 1000 packets meta nftrace set 1"]),
-        "handshake": ("", handshake),
-        "tunnel": ("", [f"@th,{8 * offset},32 {is_traced}" for offset in _TUNNEL_OFFSETS]),
+        "start-trace": ("", ["limit rate 1000/second burst 1000 packets meta nftrace set 1"]),
+        "select-handshake": ("", handshake),
+        "select-vxlan": ("", [f"@th,{8 * offset},32 {is_traced}" for offset in _TUNNEL_OFFSETS]),
     }
     for hook in _ENTRY_HOOKS:
         chains[f"select-{hook}"] = f"type filter hook {hook} priority {_FIRST_PRIORITY};", select
@@ -210,10 +215,10 @@ def _forgery_rules(family: Family) -> list[str]:
     icmp, quoted = ("icmp", 28) if family is Family.V4 else ("ipv6-icmp", 48)
     leaves_node = "oifname != @pod-links"
     return [
-        f"tcp flags & (syn | rst) != 0 {ip} daddr . tcp ackseq @forged drop",
+        f"tcp flags & (syn | rst) != 0 {ip} daddr . tcp ackseq @forged-ids drop",
         f"{ip} daddr . udp dport @forged-udp drop",
-        f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 4)},32 @forged drop",
-        f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 8)},32 @forged drop",
-        f"tcp flags & (syn | rst) != 0 {ip} saddr . tcp sequence @forged {leaves_node} drop",
+        f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 4)},32 @forged-ids drop",
+        f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 8)},32 @forged-ids drop",
+        f"tcp flags & (syn | rst) != 0 {ip} saddr . tcp sequence @forged-ids {leaves_node} drop",
         f"{ip} saddr . udp sport @forged-udp {leaves_node} drop",
     ]

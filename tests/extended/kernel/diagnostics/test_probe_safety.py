@@ -46,6 +46,19 @@ OTHER_VERSION = """table FAMILY onenth-trace {
     chain obsolete { type filter hook forward priority 5; oif @inside accept; }
 }
 """
+#: The jumps in 0.2.0's trace table. It is JSON, because nft 1.1.6 can't parse the name "tunnel".
+_PLACE = {"family": "ip", "table": "onenth-trace"}
+_HOOK = {"type": "filter", "hook": "output", "prio": -9999}
+RELEASED_TABLE = {
+    "nftables": [
+        {"table": {"family": "ip", "name": "onenth-trace"}},
+        {"chain": {**_PLACE, "name": "select-output", **_HOOK}},
+        {"chain": {**_PLACE, "name": "traced"}},
+        {"chain": {**_PLACE, "name": "tunnel"}},
+        {"rule": {**_PLACE, "chain": "select-output", "expr": [{"goto": {"target": "tunnel"}}]}},
+        {"rule": {**_PLACE, "chain": "tunnel", "expr": [{"goto": {"target": "traced"}}]}},
+    ]
+}
 
 
 @pytest.fixture(name="node", params=BACKENDS)
@@ -284,7 +297,7 @@ def test_the_interface_of_a_killed_run_is_removed(node: Node, command: Sequence[
 def test_all_tracing_expires_by_itself(node: Node) -> None:
     node.onenth(*EXPLAIN)
 
-    listing = node.namespace.run(["nft", "-j", "list", "set", "ip", "onenth-trace", "runs"]).stdout
+    listing = node.namespace.run(["nft", "-j", "list set ip onenth-trace traced-runs"]).stdout
     elements = json.loads(listing)["nftables"][1]["set"]["elem"]
     assert [element["elem"]["timeout"] for element in elements] == [20]
 
@@ -307,6 +320,25 @@ def test_a_run_drops_the_sets_and_rules_of_another_version(node: Node, family: s
     saved = node.namespace.run(["nft", "list", "table", family, "onenth-trace"]).stdout
     assert "inside" not in saved
     assert node.testbed.client.run(["nft", "-f", "-"], stdin=saved, check=False).stderr == ""
+
+
+def test_a_run_deletes_a_chain_whose_name_nft_now_reserves(node: Node) -> None:
+    node.namespace.run(["nft", "-j", "-f", "-"], stdin=json.dumps(RELEASED_TABLE))
+
+    node.onenth(*EXPLAIN)
+
+    assert "tunnel" not in node.namespace.run(["nft", "list table ip onenth-trace"]).stdout
+
+
+def test_a_starting_agent_removes_a_trace_table_with_such_a_chain() -> None:
+    with SmallCluster("nft") as cluster:
+        node = cluster.testbed.node
+        node.run(["nft", "-j", "-f", "-"], stdin=json.dumps(RELEASED_TABLE))
+
+        cluster.agent.stop()
+        cluster.agent.start()
+
+        until(lambda: "onenth-trace" not in node.run(["nft", "list", "tables"]).stdout)
 
 
 def test_cleanup_removes_the_trace_tables(node: Node) -> None:
