@@ -2,6 +2,7 @@
 
 import re
 import sys
+import time
 from typing import TYPE_CHECKING, NoReturn
 
 import click
@@ -16,7 +17,7 @@ from kubectl_onenth import node_commands
 from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
 from kubectl_onenth.explain.facts import ExplainRequest
 from kubectl_onenth.explain.steps import explain_target
-from kubectl_onenth.options import all_namespaces_option, cluster_options
+from kubectl_onenth.options import all_namespaces_option, all_nodes_option, cluster_options
 from kubectl_onenth.reports.cluster_report import OverallResult
 
 if TYPE_CHECKING:
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from kubectl_onenth.options import Invocation
     from kubectl_onenth.reports.cluster_report import ClusterReport
 
+#: ``top`` lists the nodes again after this long, plus some time for each, as the list costs more.
+_NODE_LIST_SECONDS = 15.0
+_SECONDS_PER_NODE = 0.1
 _POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9][a-z0-9.-]*)")
 
 
@@ -68,9 +72,10 @@ def plugin() -> None:
     help=f"Send probes to each address and to up to {MAX_ENDPOINTS} endpoints, and name the rule"
     " that stops them. Without --from, they are sent as the nodes and as a few pods.",
 )
+@all_nodes_option
 @cluster_options
 def explain(
-    invocation: Invocation, *, target: str, client: str, proto: str | None, connect: bool
+    invocation: Invocation, *, target: str, client: str, proto: str | None, connect: bool, all_nodes: bool
 ) -> None:
     """Find out why connections to a Service fail.
 
@@ -93,7 +98,8 @@ def explain(
         raise click.BadParameter(problem, param_hint="--from")
 
     source = Key(pod["namespace"] or invocation.namespace, pod["name"]) if pod else client
-    request = ExplainRequest(parsed, source, invocation.node_names, invocation.selector, connect)
+    names, selector = invocation.node_names, invocation.selector
+    request = ExplainRequest(parsed, source, names, selector, connect, all_nodes or bool(names))
     report = explain_target(invocation.agent_runner, request)
     _finish(invocation, report, fail_on_problems=True)
 
@@ -145,6 +151,7 @@ def status(invocation: Invocation) -> None:
 )
 @click.option("--once", is_flag=True, help="Print one interval and exit (default when piped).")
 @all_namespaces_option
+@all_nodes_option
 @cluster_options
 def top(
     invocation: Invocation,
@@ -153,6 +160,7 @@ def top(
     interval: float,
     once: bool,
     all_namespaces: bool,
+    all_nodes: bool,
 ) -> None:
     """Show connections per endpoint, summed over all nodes.
 
@@ -173,11 +181,15 @@ def top(
     else:
         invocation.agent_runner.client.require_namespace(name)
 
+    runner, nodes, read_at = invocation.agent_runner, invocation.nodes(), time.monotonic()
+    may_sample = not (all_nodes or invocation.node_names)
+
     def measure() -> ClusterReport:
-        invocation.agent_runner.forget_dead_nodes()
-        return node_commands.count_connections(
-            invocation.agent_runner, invocation.nodes(), name, interval
-        )
+        nonlocal nodes, read_at
+        if time.monotonic() - read_at > _NODE_LIST_SECONDS + len(nodes) * _SECONDS_PER_NODE:
+            nodes, read_at = invocation.nodes(), time.monotonic()
+        runner.forget_dead_nodes()
+        return node_commands.count_connections(runner, nodes, name, interval, may_sample=may_sample)
 
     if invocation.terminal.can_refresh and not once:
         invocation.terminal.refresh(measure, interval)

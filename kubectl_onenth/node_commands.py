@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import InspectionError
 from agent.linux.nft.chain import MAX_COMMENT
-from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand
+from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand, take_sample
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, top_report
@@ -61,7 +61,7 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
 
 
 def count_connections(
-    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], name: str, interval: float
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], name: str, interval: float, *, may_sample: bool
 ) -> TopReport:
     """Count connections on each node for ``interval`` seconds, and sum them per endpoint.
 
@@ -77,12 +77,15 @@ def count_connections(
     if service and name not in {service_name, *map(service.port_name, service.port_specs)}:
         raise InspectionError(f"there is no port named {name}. Use svc/NAME or svc/NAME:PORT-NAME.")
 
+    sample = take_sample(nodes, service.hosts if service else ()) if may_sample else None
+    nodes = sample.select(nodes) if sample else nodes
+
     # nftables mode truncates names to fit in a rule comment, so truncate the filter to match.
     selection = f"--filter={name[:MAX_COMMENT]}" if "/" in name else f"--namespace={name}"
     arguments = ["top", JSON, "--once", f"--interval={interval}", selection]
     decode = functools.partial(decode_json, kind=NodeConnections)
     responses = _run_on_nodes(agent_runner, nodes, arguments, decode, duration=interval)
-    return top_report(responses, name, service)
+    return top_report(responses, name, service).of_sample(sample)
 
 
 def _run_on_nodes[T](

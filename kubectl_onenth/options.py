@@ -10,7 +10,7 @@ from agent.cli.common import EXIT_CANNOT_INSPECT, Failure, Seconds
 from agent.errors import InspectionError
 from agent.text import printable, wrap_paragraph
 from kubectl_onenth.completions import complete_nodes
-from kubectl_onenth.objects.nodes import nodes_to_check
+from kubectl_onenth.objects.nodes import MAX_NODES, nodes_to_check
 from kubectl_onenth.terminal import TEXT_FORMATS, Terminal
 
 if TYPE_CHECKING:
@@ -25,6 +25,9 @@ _EXIT_INTERRUPTED = 130  # 128 + SIGINT, as in shells
 
 all_namespaces_option = click.option(
     "-A", "--all-namespaces", is_flag=True, help="Include Services in all namespaces."
+)
+all_nodes_option = click.option(
+    "--all-nodes", is_flag=True, help=f"Ask every node, instead of a sample of {MAX_NODES}."
 )
 _OPTIONS = (
     click.option(

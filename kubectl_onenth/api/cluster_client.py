@@ -97,9 +97,9 @@ class ClusterClient(Client):
         except ApiError as error:
             raise InspectionError(self._error_message(error)) from error
 
-    def nodes(self, selector: str = "") -> list[NodeObject]:
-        """Return the Nodes that match a label selector, or all Nodes if it is empty."""
-        return self._list(RESOURCES[Kind.NODE], "", NodeObject, label_selector=selector)
+    def nodes(self, **selectors: str) -> list[NodeObject]:
+        """Return the Nodes that match the ``selectors``, which are as for ``pods``."""
+        return self._list(RESOURCES[Kind.NODE], "", NodeObject, **selectors)
 
     def pods(self, namespace: str, **selectors: str) -> list[PodObject]:
         """Return the pods in a namespace, or in all namespaces if ``namespace`` is empty.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from agent.proxy.cluster.objects import Key
     from kubectl_onenth.objects.dns import KubeletDns
     from kubectl_onenth.objects.network_policies import NetworkPolicy
-    from kubectl_onenth.objects.nodes import ClusterNode
+    from kubectl_onenth.objects.nodes import ClusterNode, NodeSample
     from kubectl_onenth.objects.pod_object import PodObject
     from kubectl_onenth.objects.readiness import EventObject
     from kubectl_onenth.objects.service_facts import (
@@ -85,7 +85,9 @@ class Facts:
 
     Attributes:
         connect: Whether ``--connect`` was given.
-        nodes: All nodes in the cluster, keyed by name.
+        nodes: The cluster's nodes, keyed by name. With ``--node``, ``has_all_nodes`` may be false,
+            and then these are only the selected ones and those of the Services' pods.
+        sample: Set if there are so many client nodes that ``client_nodes`` has only some.
         service: The Service that the target names. None if it doesn't exist, or the target is an IP
             or a node port.
         ports: The Service ports that match the target.
@@ -106,7 +108,9 @@ class Facts:
     client: Client
     connect: bool
     nodes: Mapping[str, ClusterNode]
+    has_all_nodes: bool
     client_nodes: Sequence[ClusterNode]
+    sample: NodeSample | None
     service: ServiceFacts | None
     ports: Sequence[CheckedPort]
     destinations: Sequence[Destination]
@@ -142,8 +146,9 @@ class Facts:
 
     def translating_nodes(self, destination: Destination) -> Sequence[ClusterNode]:
         """Return the nodes whose rules handle a destination: the client nodes, or its owner."""
-        owners = [node for node in self.nodes.values() if node.has_address(destination.address)]
-        return owners if destination.is_on_node and len(owners) == 1 else self.client_nodes
+        candidates = self.nodes.values() if destination.is_on_node and destination.address else ()
+        owners = [node for node in candidates if node.has_address(destination.address)]
+        return owners if len(owners) == 1 else self.client_nodes
 
     def has_local_policy(self, destination: Destination) -> bool:
         """Return whether a Local traffic policy limits the client to a node's own endpoints."""
@@ -252,6 +257,7 @@ class ExplainRequest(NamedTuple):
         node_names: The values of ``--node``.
         node_selector: The label selector given with ``-l``.
         connect: Whether to also send probes, connections and DNS queries.
+        all_nodes: Whether to ask all the selected nodes, however many there are.
     """
 
     target: ExplainTarget
@@ -259,6 +265,7 @@ class ExplainRequest(NamedTuple):
     node_names: Sequence[str]
     node_selector: str
     connect: bool
+    all_nodes: bool = False
 
 
 class Client(NamedTuple):

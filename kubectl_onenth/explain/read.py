@@ -20,7 +20,7 @@ from agent.proxy.state.store import Store
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, Facts
 from kubectl_onenth.explain.read_dns import read_dns
-from kubectl_onenth.objects.nodes import ClusterNode, nodes_to_check
+from kubectl_onenth.objects.nodes import ClusterNode, NodeSample, nodes_to_check, take_sample
 from kubectl_onenth.objects.pod_object import ips_by_family, labels_text
 from kubectl_onenth.objects.readiness import pods_by_state
 from kubectl_onenth.objects.service_facts import PodIndex, port_destinations
@@ -55,12 +55,17 @@ class ObjectReader:
     """
 
     def __init__(self, agent_runner: AgentRunner, request: ExplainRequest) -> None:
+        self._read_nodes = agent_runner.read_nodes
         self._api = agent_runner.client
         self._request = request
         self._selected = agent_runner.nodes(request.node_names, request.node_selector)
-        has_filter = request.node_names or request.node_selector
-        nodes = agent_runner.nodes() if has_filter else ()
-        self._nodes = {node.name: node for node in (*self._selected, *nodes)}
+        self._nodes = {node.name: node for node in self._selected}
+        self._sample: NodeSample | None = None
+        # An IP that the user gives may belong to any node.
+        has_ip = request.target.address or parse_ip(str(request.client))
+        self._has_all_nodes = not request.node_names or bool(has_ip)
+        if self._has_all_nodes and (request.node_names or request.node_selector):
+            self._nodes |= {node.name: node for node in agent_runner.nodes()}
 
     def read(self, addresses: Sequence[str] = ()) -> Facts:
         """Read the objects. ``addresses`` are the IPs that an ExternalName resolves to."""
@@ -85,12 +90,18 @@ class ObjectReader:
             destinations = _destinations_of(service, ports, client, caveats)
 
         pods = self._pods(ports, dns, caveats)
+        if not self._has_all_nodes:
+            self._add_nodes([*ports, *filter(None, [dns and dns.port])], pods)
+        if not (self._request.all_nodes or self._sample):
+            self._sample = take_sample(client_nodes, (e.node for p in ports for e in p.endpoints))
         return Facts(
             target=target,
             client=client,
             connect=self._request.connect,
             nodes=self._nodes,
-            client_nodes=client_nodes,
+            has_all_nodes=self._has_all_nodes,
+            client_nodes=self._sample.select(client_nodes) if self._sample else client_nodes,
+            sample=self._sample,
             service=service,
             ports=ports,
             destinations=destinations,
@@ -101,6 +112,19 @@ class ObjectReader:
             dns=dns,
             caveats=caveats,
         )
+
+    def _add_nodes(self, ports: Iterable[CheckedPort], pods: PodIndex) -> None:
+        """Read the nodes that the ports' pods are on, unless they are known."""
+        names = set()
+        for port in ports:
+            hosts = [endpoint.node for endpoint in port.endpoints]
+            if hosts and not self._request.connect:
+                del hosts[1:]  # the checks only ask whether any node has an endpoint
+            else:
+                hosts += [pod.spec.node_name for pod in pods.selected_by(port.service) or ()]
+            names.update(hosts)
+        if missing := names - {"", *self._nodes}:
+            self._nodes |= {node.name: node for node in self._read_nodes(missing)}
 
     def _client(self) -> Client:
         """Resolve ``--from``. An IP is considered external unless a node or a pod has it."""

@@ -57,7 +57,7 @@ def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> Explai
     facts = diagnosis.first_look()
     if _needs_second_round(facts):
         facts = diagnosis.second_look(facts)
-    return explain_report(facts, run_checks(facts))
+    return explain_report(facts, run_checks(facts)).of_sample(facts.sample)
 
 
 class _Diagnosis:

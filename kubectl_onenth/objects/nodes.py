@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from agent.diagnostics.probe.plan import shuffled, take_in_turn
 from agent.proxy.cluster.objects import LABEL_ZONE, Meta, NodeAddress, Struct
+from agent.text import group_by
 from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
 
 if TYPE_CHECKING:
@@ -17,6 +19,8 @@ AGENT_SELECTOR = "app.kubernetes.io/name=onenth"
 AGENT_CONTAINER = "onenth"
 #: kube-proxy's pod labels: that of kubeadm's DaemonSet, and that of static pods, as on GKE.
 KUBE_PROXY_SELECTORS = ("k8s-app=kube-proxy", "component=kube-proxy")
+#: With more agents than this, ``explain`` and ``top`` ask a sample of this size.
+MAX_NODES = 100
 
 
 class _Condition(Struct, frozen=True):
@@ -73,13 +77,29 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     has_kube_proxy: bool = False
 
     @property
+    def has_running_agent(self) -> bool:
+        """Whether the node has an agent pod, and its container was last known to be running."""
+        return self.agent is not None and not self.agent.not_running
+
+    @property
     def is_responsive(self) -> bool:
         """Whether the node is ready and its agent is running, so that commands should work."""
-        return self.is_ready and self.agent is not None and not self.agent.not_running
+        return self.is_ready and self.has_running_agent
 
     def has_address(self, ip: str) -> bool:
         """Return whether ``ip`` is one of the node's InternalIP or ExternalIP addresses."""
         return ip in self.ips or ip in self.external_ips
+
+
+class NodeSample(msgspec.Struct, frozen=True):
+    """The names of the nodes that a command asked, out of ``total`` that have a running agent."""
+
+    nodes: list[str]
+    total: int
+
+    def select(self, nodes: Iterable[ClusterNode]) -> list[ClusterNode]:
+        """Return the sampled nodes, and those without a running agent, which cost no request."""
+        return [node for node in nodes if node.name in self.nodes or not node.has_running_agent]
 
 
 class NodeCommand(NamedTuple):
@@ -123,6 +143,22 @@ def nodes_to_check(selected: Sequence[ClusterNode], names: Sequence[str]) -> lis
     """
     nodes = [node for node in selected if not node.is_unsupported or node.name in names]
     return nodes or list(selected)
+
+
+def take_sample(nodes: Iterable[ClusterNode], hosts: Iterable[str]) -> NodeSample | None:
+    """Choose ``MAX_NODES`` nodes to ask, or return None if there are no more than that.
+
+    Equal shares go to the ``hosts`` of the Service's endpoints, to the nodes whose agents aren't
+    ready, and to the other nodes, which are taken from each zone in turn.
+    """
+    agents = {node.name: node for node in nodes if node.has_running_agent}
+    if len(agents) <= MAX_NODES:
+        return None
+    names = shuffled(agents)
+    unready = (name for name in names if (pod := agents[name].agent) and not pod.is_ready)
+    zones = group_by(names, lambda name: agents[name].zone).values()
+    groups = shuffled(agents.keys() & hosts), unready, take_in_turn(zones, MAX_NODES)
+    return NodeSample(sorted(take_in_turn(groups, MAX_NODES), key=_natural_order), len(agents))
 
 
 def _is_unsupported(labels: Mapping[str, str]) -> bool:

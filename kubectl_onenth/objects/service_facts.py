@@ -230,6 +230,11 @@ class ServiceFacts:
         """The cluster IPs, at most one per IP family. Empty for a DNS-only Service."""
         return list({port.cluster_ip: None for port in self._ports.values() if port.cluster_ip})
 
+    @property
+    def hosts(self) -> set[str]:
+        """The names of the nodes that the endpoints are on, whether or not those are ready."""
+        return {location.node for location in self._locations.values()}
+
     def selects(self, pod: PodObject) -> bool:
         """Return whether the pod is in the Service's namespace and matches its selector.
 

@@ -6,11 +6,12 @@ checked.
 
 import enum
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 import msgspec
 
 from agent.text import pluralize, truncate
+from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
 
@@ -51,7 +52,13 @@ class NodeNote(msgspec.Struct, frozen=True):
     text: str
 
 
-class ClusterReport(msgspec.Struct, frozen=True):
+class _Sampled(msgspec.Struct, frozen=True, kw_only=True):
+    """Makes ``sample`` keyword-only, so that reports can add required fields after it."""
+
+    sample: NodeSample | None = None
+
+
+class ClusterReport(_Sampled, frozen=True):
     """The base class for reports on the selected nodes. ``-o json`` prints the fields."""
 
     verdict: str
@@ -64,10 +71,19 @@ class ClusterReport(msgspec.Struct, frozen=True):
         causes = {group.cause for group in self.unchecked} - {NoResponseCause.KUBE_PROXY}
         return self.result is not OverallResult.INCOMPLETE and not causes
 
+    def of_sample(self, sample: NodeSample | None) -> Self:
+        """Return the report, marked as covering only a sample of the nodes if there is one."""
+        if sample is None:
+            return self
+        verdict = f"{self.verdict} (a sample of {len(sample.nodes)} of {sample.total:,} nodes)"
+        return msgspec.structs.replace(self, verdict=verdict, sample=sample)
+
     def lines(self, *, wide: bool) -> Iterator[Line]:
         """Yield the report as text. The first line is the verdict."""
         yield Line(self.verdict, f"bold {_STYLES[self.result]}")
         yield from self.details(wide=wide)
+        if self.sample:
+            yield from advice("To ask the other nodes, use --node, -l or --all-nodes.")
         items = [
             paragraph(f"{node_list(group.nodes, wide=wide)}: {group.reason}", 2, "yellow")
             + advice(group.remedy, 6)

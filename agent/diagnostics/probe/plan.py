@@ -112,6 +112,14 @@ def repeat_delay(min_sync_period: float) -> float:
     return REPEAT_DELAY_SECONDS + min(max(min_sync_period, 0), _MAX_SYNC_PERIOD_SECONDS)
 
 
+def shuffled[T](items: Iterable[T]) -> list[T]:
+    """Return distinct items in an order that holds for one command, and differs for the next.
+
+    This relies on Python's salted string hashes, so each item must contain a string.
+    """
+    return sorted(set(items), key=hash)
+
+
 def take_in_turn[T](groups: Iterable[Iterable[T]], limit: int) -> list[T]:
     """Return a limited number of distinct items, taking one from each group in turn.
 

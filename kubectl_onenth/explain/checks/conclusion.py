@@ -79,7 +79,7 @@ def failure_text(facts: Facts, destination: Destination, verb: str, nodes: Seque
 def nodes_text(facts: Facts, nodes: Sequence[str]) -> str:
     """Return a few nodes' names, or else a count such as "all 3 nodes" or "7 of 50 nodes"."""
     total = len(facts.evidence.responses)
-    if len(nodes) <= MAX_NAMES and len(nodes) < len(facts.nodes):
+    if len(nodes) <= MAX_NAMES and (len(nodes) < len(facts.nodes) or not facts.has_all_nodes):
         return abbreviate_list(nodes)
     return format_node_count(nodes, max(total, len(nodes)))
 

@@ -145,6 +145,7 @@ class ExecCluster:
         accepts: Given a pod name and a port, returns whether the pod accepts connections to that
             port on localhost. If None, port-forward requests get a 403.
         listed: The resources that have been listed so far, such as ``pods``.
+        unfiltered: The resource of each list request that had no field selector.
         commands: The node name and ``onenth`` arguments of each exec so far.
         peak_concurrency: The maximum number of commands that were in flight at the same time.
     """
@@ -174,6 +175,7 @@ class ExecCluster:
         self.impersonations: list[tuple[tuple[str, str], ...]] = []
         self.forbidden: set[str] = set()
         self.listed: set[str] = set()
+        self.unfiltered: list[str] = []
         self.commands: list[tuple[str, list[str]]] = []
         self.accepts: Callable[[str, int], bool] | None = None
         self.peak_concurrency = 0
@@ -242,6 +244,8 @@ class ExecCluster:
         if (refusal := self._check_access(request)) is not None:
             return refusal
         self.listed.add(request.match_info["resource"])
+        if not request.query.get("fieldSelector"):
+            self.unfiltered.append(request.match_info["resource"])
         items = [obj for obj in self._objects if _is_selected(obj, request)]
         return web.json_response({"items": items})
 
