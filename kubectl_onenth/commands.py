@@ -10,7 +10,7 @@ import click
 from agent.addresses import parse_ip
 from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, version_option
 from agent.cli.main import KubectlGroup
-from agent.diagnostics.probe.model import MAX_ENDPOINTS
+from agent.diagnostics.probe.model import MAX_CONNECTIONS
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
 from agent.proxy.cluster.objects import Key
 from kubectl_onenth import node_commands
@@ -46,7 +46,8 @@ def plugin() -> None:
       kubectl onenth explain svc/web --connect  # what is the cause?
       kubectl onenth top svc/web                # which endpoint is failing?
 
-    Exit codes: 0 success, 1 a problem was found, 2 invalid usage or a node did not respond.
+    Exit codes: 0 success, 1 a problem was found, 2 invalid usage, a node did not respond, or probes
+    suggest an outage without proving it.
     """
 
 
@@ -69,13 +70,19 @@ def plugin() -> None:
 @click.option(
     "--connect",
     is_flag=True,
-    help=f"Send probes to each address and to up to {MAX_ENDPOINTS} endpoints, and name the rule"
-    " that stops them. Without --from, they are sent as the nodes and as a few pods.",
+    help="Send probes to each address, and name the rule that stops them. Without --from, they are"
+    f" sent as the nodes and as a few pods. Up to {MAX_CONNECTIONS} endpoints are tested.",
 )
 @all_nodes_option
 @cluster_options
 def explain(
-    invocation: Invocation, *, target: str, client: str, proto: str | None, connect: bool, all_nodes: bool
+    invocation: Invocation,
+    *,
+    target: str,
+    client: str,
+    proto: str | None,
+    connect: bool,
+    all_nodes: bool,
 ) -> None:
     """Find out why connections to a Service fail.
 
@@ -208,7 +215,7 @@ def _finish(invocation: Invocation, report: ClusterReport, *, fail_on_problems: 
     """Print a report and exit, using the same exit codes as the ``onenth`` CLI.
 
     The code is 1 if the report found a problem and ``fail_on_problems`` is set. Otherwise, it is 2
-    if any node couldn't be checked, and 0 if all were.
+    if any node couldn't be checked or the result is incomplete, and 0 if not.
     """
     invocation.terminal.show(report)
     if fail_on_problems and report.result is OverallResult.FAULTY:

@@ -5,12 +5,15 @@ queried are listed in the report. InspectionError is raised instead if every nod
 one failure is due to missing permissions or a version mismatch.
 """
 
+import contextlib
 import functools
 from typing import TYPE_CHECKING
 
 from agent.errors import InspectionError
 from agent.linux.nft.chain import MAX_COMMENT
+from kubectl_onenth.objects.network_policies import Direction
 from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand, take_sample
+from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, top_report
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from kubectl_onenth.api.agent_runner import AgentRunner
+    from kubectl_onenth.api.cluster_client import ClusterClient
     from kubectl_onenth.reports.responses import CommandOutput
     from kubectl_onenth.reports.status_report import StatusReport
     from kubectl_onenth.reports.top_report import TopReport
@@ -50,7 +54,18 @@ def verify_nodes(
     responses = _run_on_nodes(
         agent_runner, nodes, arguments, decode_verification, duration=duration
     )
-    return verify_report(responses, namespace)
+    is_isolated = functools.cache(functools.partial(_is_isolated, agent_runner.client))
+    return verify_report(responses, namespace, is_isolated)
+
+
+def _is_isolated(client: ClusterClient, name: str) -> bool:
+    """Return whether a NetworkPolicy is known to restrict traffic to a Service's pods."""
+    with contextlib.suppress(InspectionError):
+        service = client.service_facts(name)
+        if service and service.selector and (policies := client.policies(service.namespace)):
+            pods = client.pods(service.namespace, label_selector=labels_text(service.selector))
+            return any(each.isolates(pod, Direction.INGRESS) for each in policies for pod in pods)
+    return False
 
 
 def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> StatusReport:
@@ -61,7 +76,12 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
 
 
 def count_connections(
-    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], name: str, interval: float, *, may_sample: bool
+    agent_runner: AgentRunner,
+    nodes: Sequence[ClusterNode],
+    name: str,
+    interval: float,
+    *,
+    may_sample: bool,
 ) -> TopReport:
     """Count connections on each node for ``interval`` seconds, and sum them per endpoint.
 

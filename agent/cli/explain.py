@@ -21,10 +21,10 @@ from agent.cli.common import (
 from agent.diagnostics.explain import NoRulesError, explain_target
 from agent.diagnostics.node_matrix import destination_of
 from agent.diagnostics.probe import judge
-from agent.diagnostics.probe.model import MAX_ENDPOINTS
+from agent.diagnostics.probe.model import MAX_CONNECTIONS
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
-from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
+from agent.diagnostics.target import PROTOCOLS, TargetError, describe_left_out, parse_target
 from agent.errors import KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
@@ -62,6 +62,8 @@ def as_text(explanation: Explanation) -> Iterator[str]:
         yield from wrap_paragraph(f"Ejected as unreachable: {', '.join(explanation.ejected)}", 0, 2)
     for finding in explanation.findings:
         yield from wrap_paragraph(f"But {finding.text} (should be: {finding.expected})", 0, 2)
+    if explanation.not_checked:
+        yield from wrap_paragraph(describe_left_out(explanation.not_checked), 0, 2)
     if explanation.traffic:
         yield from _traffic_lines(explanation.traffic)
         yield from _result_lines(explanation.traffic, has_fault=explanation.has_fault)
@@ -172,7 +174,7 @@ def _client(_: click.Context, __: click.Parameter, text: str) -> str:
 @click.option(
     "--connect",
     is_flag=True,
-    help=f"Send probes to each address, and to up to {MAX_ENDPOINTS} endpoints.",
+    help=f"Send probes to each address, and test up to {MAX_CONNECTIONS} endpoints.",
 )
 @output_option
 @settings_options("iptables.backend")
@@ -195,7 +197,8 @@ def explain(
     never reads the Kubernetes API.
 
     The exit status is 1 if some or all connections fail or the target has no rules, and 2 if the
-    rules cannot be read or no path could be tested. Otherwise it is 0, even if it is inconclusive.
+    rules cannot be read, no path could be tested, every probe of an address failed without a proven
+    cause, or full-size packets are lost. Otherwise it is 0, even if some paths are not known.
 
     \b
     Example: onenth explain svc/web -n shop
@@ -216,7 +219,7 @@ def explain(
         ]
         raise Failure("\n".join(lines).lstrip(), EXIT_FINDINGS) from error
 
-    status = EXIT_CANNOT_INSPECT if explanation.why_untested else EXIT_OK
+    status = EXIT_CANNOT_INSPECT if explanation.is_undecided else EXIT_OK
     status = EXIT_FINDINGS if explanation.has_fault else status
     result = {"ok": status == EXIT_OK, **msgspec.to_builtins(explanation)}
     print_result(output, result, as_text(explanation))

@@ -23,7 +23,7 @@ from agent.diagnostics.verify import FamilySummary, Verification, verify_node
 from agent.errors import InspectionError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.loader import settings_options
-from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
+from agent.text import abbreviate_list, group_by, in_namespace, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -62,6 +62,9 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
 def _conclusion(report: Verification) -> str:
     if report.findings:
         return pluralize(len(report.findings), "finding")
+    if report.suspects:
+        addresses = abbreviate_list([each.address for each in report.suspects])
+        return f"no findings, but connections to {addresses} may fail"
     if report.inconclusive:
         return "no findings, but some probes failed (see 'kubectl onenth explain --connect')"
     if report.unserved:
@@ -119,7 +122,8 @@ def verify(
 
     Also checks routes, sysctls, the agent's watches and other proxies' leftovers. Run it as root on
     the node, or in the agent's container. Exits with 0 if no problems are found, 1 if any are, even
-    if they were repaired, and 2 if no agent answers.
+    if they were repaired, and 2 if no agent answers, every probe of an address failed without a
+    proven cause, or full-size packets are lost.
 
     \b
     Example: onenth verify --connect
@@ -136,6 +140,8 @@ def verify(
     report.unserved = [part for part in report.unserved if in_namespace(part.object, namespace)]
 
     print_notes(*(f"warning: {text}" for text in report.warnings))
-    result = {"ok": not report.findings, **msgspec.to_builtins(report)}
+    status = EXIT_CANNOT_INSPECT if report.suspects else EXIT_OK
+    status = EXIT_FINDINGS if report.findings else status
+    result = {"ok": status == EXIT_OK, **msgspec.to_builtins(report)}
     print_result(output, result, as_text(report, limit=limit))
-    sys.exit(EXIT_FINDINGS if report.findings else EXIT_OK)
+    sys.exit(status)

@@ -64,6 +64,7 @@ class Explanation(msgspec.Struct, frozen=True):
         ejected: The endpoint IPs that failover avoids, because their node is unreachable.
         traffic: None without ``--connect``.
         ignored: A message for each of the target's addresses that the agent serves to no client.
+        not_checked: The Service's addresses that were left out as unlikely for the named client.
     """
 
     where: str
@@ -72,6 +73,7 @@ class Explanation(msgspec.Struct, frozen=True):
     findings: tuple[Finding, ...]
     traffic: Traffic | None
     ignored: list[str] = []
+    not_checked: list[str] = []
 
     @property
     def has_fault(self) -> bool:
@@ -87,6 +89,13 @@ class Explanation(msgspec.Struct, frozen=True):
     def why_untested(self) -> str:
         """Why ``--connect`` could test no path, unless there is a fault to report instead."""
         return judge.why_untested(self.traffic.cells) if self.traffic and not self.has_fault else ""
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether ``--connect`` proved no fault, but tested no path or suggests an outage."""
+        if self.traffic is None or self.has_fault:
+            return False
+        return bool(self.why_untested or judge.suspected_outages(self.traffic.cells))
 
 
 def explain_target(
@@ -149,7 +158,9 @@ def explain_target(
     addresses = unique((port.family, rule.address) for port in ports for rule in port.destinations)
     ejected = [ip for family, address in addresses for ip in by_address[family].get(address, ())]
     where = reader.value if isinstance(reader, Absence) else reader.where
-    return Explanation(where, ports, ejected, findings, traffic, ignored)
+    unused = [d for d in _destinations(target, ports, None) if d not in destinations]
+    not_checked = unique(each.label for each in unused if each.is_external)
+    return Explanation(where, ports, ejected, findings, traffic, ignored, not_checked)
 
 
 def _source(client: str) -> Source:

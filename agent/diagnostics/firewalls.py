@@ -10,8 +10,8 @@ from pyroute2 import IPRoute
 
 from agent.addresses import Family, bracketed, contains, split_endpoint
 from agent.diagnostics.node_matrix import NodeMatrix, destination_of, local_pods
-from agent.diagnostics.probe.judge import Verdict
-from agent.diagnostics.probe.model import Origin, Outcome, Path, Source
+from agent.diagnostics.probe.judge import Verdict, suspected_outages
+from agent.diagnostics.probe.model import Origin, Outcome, Path, Source, SuspectAddress
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import Destination
@@ -67,6 +67,12 @@ def add_probes(report: Verification, config: Config, runner: Runner) -> None:
 
         report.probed += unique(cell.path.destination.label for cell in traffic.cells)
         report.not_checked += traffic.skipped
+        suspects = suspected_outages(c for c in traffic.cells if c.path.destination in destinations)
+        for destination, group in group_by(suspects, lambda cell: cell.path.destination).items():
+            is_silent = not any(cell.fate.has_cause for cell in group)
+            report.suspects.append(
+                SuspectAddress(destination.service, destination.label, is_silent)
+            )
         # The Service itself asks for an intended drop, as with loadBalancerSourceRanges.
         cells = [c for c in traffic.cells if not (c.verdict is Verdict.PASS or c.fate.is_intended)]
         for text, group in group_by(cells, lambda cell: cell.text).items():

@@ -101,7 +101,7 @@ def send_traffic(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
         outcome = _PLAIN_OUTCOMES.get(result, Outcome.NO_REPLY)
         return probe.sequence, Fate(outcome, f"{result.value} (not traced)", target.endpoint)
 
-    with ThreadPoolExecutor(3 * MAX_ENDPOINTS, "connect") as pool:
+    with ThreadPoolExecutor(len(request.connections) + 2 * MAX_ENDPOINTS, "connect") as pool:
         connections = pool.map(connect_later, request.connections)
         answers = pool.map(lambda ip: connect_later(ip, request.dns_name), request.dns_servers)
         probes = ProbeReport()

@@ -14,7 +14,7 @@ from agent.diagnostics.inspection import send_traffic
 from agent.diagnostics.node_report import NodeRequest
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow
-from agent.diagnostics.probe.model import MAX_ENDPOINTS, Batch, Connection, Origin
+from agent.diagnostics.probe.model import MAX_CONNECTIONS, MAX_ENDPOINTS, Batch, Connection, Origin
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
@@ -87,7 +87,8 @@ class NodeMatrix:
         self._endpoints = {d: _endpoints(self._rules.get(d.key)) for d in destinations}
         by_port = [[ConnectTarget(e, d.protocol) for e in es] for d, es in self._endpoints.items()]
         self._targets = plan.take_in_turn(by_port, sum(map(len, by_port)))
-        self._sample = [each for each in self._targets if each.protocol != "sctp"][:MAX_ENDPOINTS]
+        self._testable = [each for each in self._targets if each.protocol != "sctp"]
+        self._sample = self._testable[:MAX_ENDPOINTS]
         self._local = _local_endpoints(target.endpoint for target in self._targets)
         internal = unique(each.family for each in destinations if not (each.is_external or named))
         self._pods = {family: self._sample_pod(family) for family in internal}
@@ -97,6 +98,8 @@ class NodeMatrix:
 
         Without ``is_for_service``, it is the node that is being tested, and not the endpoints.
         """
+        if is_for_service and len(self._testable) > MAX_ENDPOINTS:
+            self._sample = unique([*self._failing_others(), *self._sample])[:MAX_ENDPOINTS]
         paths = self._plan(others)
         own = [each for each in self._sample if is_for_service and each.endpoint in self._local]
         first = self._send(paths, own, delay=None)
@@ -107,6 +110,13 @@ class NodeMatrix:
         cells = [c for c in traffic.cells if not (c.path.aim and c.path.unaimed in closed)]
         skipped = unique([*traffic.skipped, *self._left_out(is_for_service=is_for_service)])
         return Traffic(cells, traffic.connections, skipped)
+
+    def _failing_others(self) -> list[ConnectTarget]:
+        """Connect to the endpoints beyond the sample, and return those that fail, local first."""
+        others = plan.shuffled(self._testable[MAX_ENDPOINTS:])[: MAX_CONNECTIONS - MAX_ENDPOINTS]
+        connections = self._send((), others, delay=None).connections
+        failed = (each.target for each in connections if each.has_failed)
+        return sorted(failed, key=lambda target: target.endpoint not in self._local)
 
     def _plan(self, others: Iterable[Path]) -> list[Path]:
         """Return the paths to the addresses, then the ``others``, then those to the endpoints."""
@@ -153,8 +163,11 @@ class NodeMatrix:
 
     def _left_out(self, *, is_for_service: bool) -> Iterator[str]:
         """Yield a sentence for the endpoints and for the clients that the matrix doesn't have."""
-        if is_for_service and len(self._targets) > MAX_ENDPOINTS:
+        if is_for_service and len(self._testable) > MAX_ENDPOINTS:
             yield f"Only {len(self._sample)} of {len(self._targets):,} endpoints were probed."
+            yield plan.describe_connections(
+                min(len(self._testable), MAX_CONNECTIONS), len(self._testable)
+            )
         for family, ip in self._pods.items():
             if not ip:
                 yield f"No pod was tested with {family.value}: found none in clusterCIDR."

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 import msgspec
 
 from agent.addresses import Family, bracketed, parse_ip, split_endpoint
+from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 
 _NAME = r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?"
@@ -220,3 +221,8 @@ def matching_ports[T](target: ExplainTarget, ports: Iterable[tuple[str, int, T]]
         return [port for _, _, port in known]
     named = [port for name, _, port in known if name == target.port_name]
     return named or [port for _, number, port in known if str(number) == target.port_name]
+
+
+def describe_left_out(labels: Sequence[str]) -> str:
+    """Return a sentence about the external addresses that a named client wasn't checked against."""
+    return f"Not checked for this client: {abbreviate_list(labels)}. Pass one as the target."

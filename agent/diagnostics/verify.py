@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.addresses import Family
+from agent.diagnostics.probe.model import SuspectAddress
 from agent.diagnostics.readers.iptables import other_backend_with_rules
 from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
@@ -73,6 +74,7 @@ class Verification(msgspec.Struct, kw_only=True):
             server. Empty if the agent reads manifests.
         probed: With ``--connect``, the destinations that probes were sent to.
         inconclusive: The probes that failed without proving that this node is to blame.
+        suspects: The addresses whose probes suggest an outage. They cause exit status 2.
         unserved: The addresses and ports that the node refuses to serve. They aren't findings.
         warnings: Possible problems that don't fail the check.
         not_checked: Descriptions of what the check couldn't cover.
@@ -86,6 +88,7 @@ class Verification(msgspec.Struct, kw_only=True):
     probed: list[str] = []
     findings: list[Finding] = []
     inconclusive: list[str] = []
+    suspects: list[SuspectAddress] = []
     unserved: list[UnservedPart] = []
     warnings: list[str] = []
     not_checked: list[str] = []

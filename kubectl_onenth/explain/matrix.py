@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Judge
-from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin, Outcome
+from agent.diagnostics.probe.model import MAX_CONNECTIONS, MAX_ENDPOINTS, Origin, Outcome
 from agent.text import group_by, unique
 from kubectl_onenth.explain.compare import ejections, rule_for
 from kubectl_onenth.explain.evidence import can_be_tried
 from kubectl_onenth.objects.network_policies import policy_list
+from kubectl_onenth.objects.nodes import MAX_NODES
 from kubectl_onenth.objects.readiness import why_not_ready
 
 if TYPE_CHECKING:
@@ -75,7 +76,8 @@ def plan_matrix(facts: Facts) -> Matrix:
             choose = functools.partial(_choices, facts, node)
             paths[node.name] += plan.aimed_paths(paths[node.name], choose, columns, named)
 
-    connections = group_by(sample, lambda each: _connecting_node(facts, each, next(iter(pods), "")))
+    tried = unique([*sample, *_spread_endpoints(facts)])[:MAX_CONNECTIONS]
+    connections = group_by(tried, lambda each: _connecting_node(facts, each, next(iter(pods), "")))
     connections.pop("", None)
     by_ip = {ip: pod for pod in pods.values() if pod for ip in pod.ips.values()}
     return Matrix(paths, connections, by_ip)
@@ -113,6 +115,16 @@ def _sample_endpoints(ports: Iterable[CheckedPort], limit: int) -> list[ServiceE
     """Take endpoints from each port in turn and, within a port, from each node in turn."""
     by_node = (group_by(filter(can_be_tried, port.endpoints), lambda e: e.node) for port in ports)
     return plan.take_in_turn((plan.take_in_turn(each.values(), limit) for each in by_node), limit)
+
+
+def _spread_endpoints(facts: Facts) -> list[ServiceEndpoint]:
+    """Return the endpoints on up to ``MAX_NODES`` nodes, in a different order for each command."""
+    endpoints = plan.shuffled(
+        each for each in facts.endpoints() if each.node and can_be_tried(each)
+    )
+    by_node = group_by(endpoints, lambda endpoint: endpoint.node)
+    hosts = plan.shuffled(by_node)[:MAX_NODES]
+    return plan.take_in_turn((by_node[name] for name in hosts), MAX_CONNECTIONS)
 
 
 def _should_work(facts: Facts, destination: Destination, node: ClusterNode) -> bool:
@@ -186,6 +198,7 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
         leaving=leaving,
         ejected={(node, endpoint.target.endpoint) for node, endpoint in ejections(facts)},
         hidden_cause=functools.partial(_hidden_cause, facts),
+        is_expected=functools.partial(_is_expected, facts),
     )
 
 
@@ -205,11 +218,24 @@ def _is_overdue(timestamp: str) -> bool:
         return False
 
 
+def _is_out_of_range(facts: Facts, result: ProbeResult) -> bool:
+    """Return whether a probe was for a server on the internet that accepted a plain connection."""
+    endpoint = facts.endpoint_of(result)
+    is_down = any(attempt.endpoint == endpoint for attempt in facts.evidence.failed_attempts)
+    return endpoint is not None and _is_far(endpoint) and not is_down
+
+
+def _is_expected(facts: Facts, result: ProbeResult) -> bool:
+    """Return whether a known policy, or its TTL, may be why a probe that no rule stopped failed."""
+    is_in_transit = result.fate.outcome is Outcome.LOST_IN_TRANSIT
+    may_be_denied = facts.evidence.is_netfilter_bypassed or not is_in_transit
+    return _is_out_of_range(facts, result) or (may_be_denied and bool(facts.policies_on(result)))
+
+
 def _hidden_cause(facts: Facts, result: ProbeResult) -> str:
     """Return why a probe that no rule stopped may have failed although clients don't."""
     source, endpoint = result.path.source, facts.endpoint_of(result)
-    is_down = any(attempt.endpoint == endpoint for attempt in facts.evidence.failed_attempts)
-    if endpoint and _is_far(endpoint) and not is_down:
+    if _is_out_of_range(facts, result):
         return "a probe's TTL may be too low to reach the internet"
 
     is_named = source in facts.client.sources and not source.is_made_up

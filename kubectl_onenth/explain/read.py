@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from agent.addresses import Family, parse_ip
 from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.probe.plan import take_in_turn
-from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind
+from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind, describe_left_out
 from agent.errors import InspectionError
 from agent.proxy.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, is_proxied, key_of
 from agent.proxy.state.store import Store
@@ -368,6 +368,10 @@ def _destinations_of(
     by_key = {d.key: d for port in ports for d in service.destinations(port.spec, port.family)}
     internal = [each for each in by_key.values() if not (each.is_external or client.is_external)]
     external = [each for each in by_key.values() if each.is_external and client.can_be_external]
+    if not client.can_be_external and (
+        labels := [d.label for d in by_key.values() if d.is_external]
+    ):
+        caveats.append(describe_left_out(unique(labels)))
     return [
         *limited(internal, _MAX_INTERNAL_DESTINATIONS, "ports"),
         *limited(external, _MAX_EXTERNAL_DESTINATIONS, "external destinations"),

@@ -15,15 +15,16 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.probe import judge
+from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.judge import Verdict
-from agent.diagnostics.probe.model import Origin
+from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin
 from agent.diagnostics.programmed import Absence
 from agent.proxy.state.model import Algorithm
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault, nodes_text
 from kubectl_onenth.explain.checks.rules import describe_difference
 from kubectl_onenth.explain.compare import rule_for
+from kubectl_onenth.explain.evidence import can_be_tried
 from kubectl_onenth.explain.matrix import MAX_SAMPLE_NODES
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
@@ -161,9 +162,11 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
         needs_all_nodes=not any(node.name in facts.evidence.reports for node in facts.client_nodes),
     )
     is_untested = any(each.severity is Severity.UNTESTED for each in conclusions)
+    cells = [cell for cell in facts.evidence.cells if not facts.is_for_dns(cell.path.destination)]
+    is_suspect = not has_fault(conclusions) and judge.suspected_outages(cells)
     return ExplainReport(
         verdict,
-        OverallResult.INCOMPLETE if is_untested else result,
+        OverallResult.INCOMPLETE if is_untested or is_suspect else result,
         unchecked,
         conclusions=conclusions,
         sections=[section for section in sections if section.groups],
@@ -353,6 +356,10 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
     }
     caveats = [f"On {nodes_text(facts, note.nodes)}: {note.text}" for note in group_notes(skipped)]
     caveats += facts.caveats
+    testable = set(filter(can_be_tried, facts.endpoints()))
+    if facts.connect and len(testable) > MAX_ENDPOINTS:
+        tried = {each.endpoint for each in (evidence.first_round or evidence).attempts}
+        caveats.append(plan.describe_connections(len(tried & testable), len(testable)))
     if facts.is_dns_only and not (facts.destinations or conclusions):
         caveats.append("To test it, specify both a port (svc/NAME:PORT) and --connect.")
     if evidence.had_transient_failure:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     rules.check_ignored_addresses,
     rules.check_ejections,
+    rules.check_source_ranges,
     service.check,
     pods.check,
     pods.check_client,

@@ -72,12 +72,12 @@ class InvalidResponseError(ValueError):
 def decode_json[T](output: CommandOutput, kind: type[T]) -> T:
     """Decode a command's ``-o json`` output as type ``kind``.
 
-    Exit code 1 is accepted, since commands use it to report that they found problems.
+    Exit codes 1 and 2 are accepted, since commands use them for problems that they find or suspect.
 
     Raises:
         InvalidResponseError: The command failed, or its output is empty or malformed.
     """
-    if output.exit_code not in {0, 1} or not output.stdout:
+    if output.exit_code not in {0, 1, 2} or not output.stdout:
         reason = output.message or f"it exited with status {output.exit_code} and no result"
         raise InvalidResponseError(f"the command failed: {reason}")
     try:

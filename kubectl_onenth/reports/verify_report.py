@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.diagnostics.probe.model import SuspectAddress
 from agent.report.agent_status import UnservedPart
 from agent.report.checks.findings import Finding
-from agent.text import in_namespace, pluralize, truncate
+from agent.text import abbreviate_list, in_namespace, pluralize, truncate, unique
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     NodeNote,
+    OverallResult,
     assess,
     group_nodes,
     group_notes,
@@ -31,9 +33,12 @@ from kubectl_onenth.reports.responses import InvalidResponseError, decode_json, 
 from kubectl_onenth.reports.unserved import merge_unserved
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from kubectl_onenth.reports.responses import CommandOutput, NoResponse
+
+#: A node probes no more addresses than this. Each one that it reports can cost API requests.
+_MAX_SUSPECTS = 12
 
 
 class NodeVerification(msgspec.Struct, frozen=True):
@@ -41,6 +46,7 @@ class NodeVerification(msgspec.Struct, frozen=True):
 
     findings: tuple[Finding, ...]
     inconclusive: tuple[str, ...] = ()
+    suspects: tuple[SuspectAddress, ...] = ()
     unserved: tuple[UnservedPart, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
@@ -55,8 +61,10 @@ def decode_verification(output: CommandOutput) -> NodeVerification:
             counts as a failure.
     """
     result = decode_json(output, NodeVerification)
-    if output.exit_code and not result.findings:
-        reason = output.message or "it exited with status 1 but reported no findings"
+    if output.exit_code and not (result.findings or result.suspects):
+        reason = (
+            output.message or f"it exited with status {output.exit_code} but reported no findings"
+        )
         raise InvalidResponseError(f"the command failed: {reason}")
     return result
 
@@ -103,7 +111,9 @@ class VerifyReport(ClusterReport, frozen=True):
 
 
 def verify_report(
-    responses: Mapping[str, NodeVerification | NoResponse], namespace: str
+    responses: Mapping[str, NodeVerification | NoResponse],
+    namespace: str,
+    is_isolated: Callable[[str], bool],
 ) -> VerifyReport:
     """Merge the nodes' results into one report.
 
@@ -111,6 +121,7 @@ def verify_report(
         responses: Each node's result, or the reason there is none, keyed by node name.
         namespace: Hide findings about Services outside this namespace; empty to show all. Findings
             that aren't about a particular Service are always shown.
+        is_isolated: Takes a Service's name, and returns whether a NetworkPolicy selects its pods.
     """
     results = successful_responses(responses)
     all_findings = _shared_findings(results)
@@ -123,6 +134,14 @@ def verify_report(
     if inconclusive and not findings:
         nodes = list({node for note in inconclusive for node in note.nodes})
         verdict = f"no findings, but probes failed on {format_node_count(nodes, len(responses))}"
+    suspects = unique(
+        truncate(each.address)
+        for result in results.values()
+        for each in result.suspects[:_MAX_SUSPECTS]
+        if not (findings or (each.is_silent and is_isolated(each.service.partition(":")[0])))
+    )
+    if suspects:
+        verdict += f", and connections to {abbreviate_list(suspects)} may fail"
     refused, unserved = merge_unserved(
         {
             node: [part for part in result.unserved if in_namespace(part.object, namespace)]
@@ -131,10 +150,13 @@ def verify_report(
     )
     verdict = "; ".join(filter(None, (verdict, refused)))
     scope = f"namespace {namespace}: " if namespace else ""
+    verdict, overall, unchecked = assess(
+        scope + verdict, responses.items(), has_faults=bool(findings), needs_all_nodes=False
+    )
     return VerifyReport(
-        *assess(
-            scope + verdict, responses.items(), has_faults=bool(findings), needs_all_nodes=False
-        ),
+        verdict,
+        OverallResult.INCOMPLETE if suspects else overall,
+        unchecked,
         findings=findings,
         other_namespaces=len(all_findings) - len(findings),
         inconclusive=inconclusive,

@@ -38,9 +38,10 @@ a SYN-ACK and a ping from the cluster IP, to which either answer will do. They a
 right at the pod's interface, so a policy that only allows UDP doesn't matter. The trace table then
 drops the answers, before conntrack sees them.
 
-**Each sampled endpoint gets one plain connection from its own node.** That tells a dead pod from a
-dead network, and finds closed UDP ports. Other plain connections only stand in for probes: on a
-node that can't trace, and to a server on the internet.
+**Up to 250 endpoints get a plain connection from their own node.** That tells a dead pod from a
+dead network, and finds closed UDP ports. A node's own ``explain`` can't ask other nodes, so it
+first connects to the endpoints beyond the ten itself, and probes those that fail. Other plain
+connections only stand in for probes: on a node that can't trace, and to a server on the internet.
 
 What the results mean (``fate.py`` and ``judge.py``)
 ----------------------------------------------------
@@ -79,8 +80,8 @@ What is reported
 **The first line** is the first failure, with the rule or hop from the trace. Without one, it says
 that connections "fail even from its own node", or that packets are lost between two nodes. It says
 "connections pass" only if every cell passed, and otherwise "11 of 13 paths pass; not known: ...".
-It also says if the endpoints were a sample, or no pod was tested. Unknown cells alone exit with 0,
-unless no path was tested at all: then the first line gives the cause, and the exit status is 2.
+It also says if the endpoints were a sample, or no pod was tested. Unknown cells alone exit with 0.
+The status is 2 if no path was tested at all, or the cells are ``judge.suspected_outages``.
 
 **Verify uses the same rows and the same judge** on one node (``firewalls.py``), starting with
 ``default/kubernetes`` from a local pod. It adds probes that arrive from another node, one of them

@@ -49,6 +49,7 @@ _POLICY_CHAINS = re.compile(
 _POLICY_TABLES = ("kube-network-policies", "kindnet-network-policies")
 #: The nftables table and the iptables chains in which onenth drops what a Service doesn't allow.
 _OWN_FILTERS = {"onenth", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL"}
+_OUTSIDE_RANGES = "dropped, because the client is outside loadBalancerSourceRanges"
 _IPTABLES = {"ip": "iptables", "ip6": "ip6tables"}
 _LIST_TIMEOUT_SECONDS = 10.0
 #: Splits a rule into words, keeping a quoted comment together.
@@ -96,6 +97,9 @@ class FateReader:
         last = request[-1]
         lacks_dnat = untranslated and untranslated.target.endpoint == last.headers.socket_address
         fate = self.failure(request)
+        if fate and _is_outside_source_ranges(request):
+            rule = fate.rule if fate.is_intended else ""
+            fate = Fate(Outcome.STOPPED, _OUTSIDE_RANGES, rule=rule, is_intended=True)
         if (
             fate is None
             and untranslated
@@ -295,6 +299,19 @@ def _is_served(destination: Destination, last: Event, reply: Sequence[Event]) ->
     if destination.protocol == "tcp":
         return _is_syn_ack(reply)
     return has_listener(destination.protocol, destination.address, destination.port)
+
+
+def _is_outside_source_ranges(request: Sequence[Event]) -> bool:
+    """Return whether a Service's source ranges turned away a probe that didn't get through.
+
+    In iptables mode, they only withhold the DNAT. The drop comes later, so a missing route or
+    another firewall's rule can get there first.
+    """
+    if request[-1].table == "onenth":
+        return request[-1].chain.startswith("source-ranges")
+    chains = [event.chain for event in request if event.table == "nat"]
+    was_checked = any(chain.startswith("KUBE-FW-") for chain in chains)
+    return was_checked and not any(chain.startswith("KUBE-EXT-") for chain in chains)
 
 
 def _is_syn_ack(reply: Sequence[Event]) -> bool:

@@ -15,7 +15,7 @@ from agent.addresses import split_endpoint
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, ProbeResult
 from agent.diagnostics.probe.plan import MAX_PROBES
 from agent.diagnostics.target import DestinationKind
-from agent.text import abbreviate_list
+from agent.text import abbreviate_list, group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -35,12 +35,15 @@ class Verdict(enum.Enum):
 class Cell(ProbeResult, frozen=True):
     """A path's last result, and the verdict on it. ``doubt`` says why the result proves nothing.
 
-    A cell ``is_obsolete`` if it is going away, and its node has another path to that address.
+    A cell ``is_obsolete`` if it is going away, and its node has another path to that address. It
+    ``is_excused`` if its failure is no sign of an outage: it didn't recur, or the Service, a
+    NetworkPolicy, a rollout or the probe's own limits account for it.
     """
 
     verdict: Verdict
     doubt: str = ""
     is_obsolete: bool = False
+    is_excused: bool = False
 
     @property
     def needs_repeat(self) -> bool:
@@ -140,6 +143,7 @@ class Judge:
         ejected: Pairs of a node, and an endpoint that failover has taken out of its rules.
         hidden_cause: Takes a failure that no trace explains. Returns why it may be harmless, such
             as a NetworkPolicy for which the trace shows no rule, or "".
+        is_expected: Takes such a failure too. Returns whether the API objects account for it.
     """
 
     named: Collection[Source]
@@ -147,6 +151,7 @@ class Judge:
     leaving: Collection[str] = ()
     ejected: Collection[tuple[str, str]] = ()
     hidden_cause: Callable[[ProbeResult], str]
+    is_expected: Callable[[ProbeResult], bool] | None = None
 
     def cells(self, first: Iterable[ProbeResult], repeats: Iterable[ProbeResult]) -> list[Cell]:
         """Return the verdict on each cell, given the results of both rounds."""
@@ -163,19 +168,23 @@ class Judge:
 
         cells = []
         for key, result in results.items():
-            before = earlier[key]
+            before, is_excused = earlier[key], False
             if not result.fate.has_failed:
                 verdict = Verdict.PASS
                 doubt = self._missing_evidence(result) or self._other_failure(before, reached)
             elif key in later and self._has_recurred(before, result):
                 verdict, doubt = Verdict.FAIL, self._doubt(result, masqueraded)
+                is_excused = self._is_excused(result)
             else:
-                verdict, doubt = Verdict.UNKNOWN, "that was seen only once"
+                verdict, doubt, is_excused = Verdict.UNKNOWN, "that was seen only once", True
             removal = self._removal(result, working_ports) if self._missing_evidence(result) else ""
             is_obsolete = bool(removal) and (result.node, result.path.destination) in served
             doubt = removal or doubt
             verdict = Verdict.UNKNOWN if doubt else verdict
-            cells.append(Cell(*key, result.fate, result.place, verdict, doubt, is_obsolete))
+            is_excused |= bool(removal)
+            cells.append(
+                Cell(*key, result.fate, result.place, verdict, doubt, is_obsolete, is_excused)
+            )
         return cells
 
     def stands(self, connection: Connection, cells: Iterable[Cell]) -> bool:
@@ -243,6 +252,17 @@ class Judge:
             return f"{result.fate.endpoint} is being removed"
         return "that pod is being removed" if result.path.source.ip in self.leaving else ""
 
+    def _is_excused(self, result: ProbeResult) -> bool:
+        fate, path = result.fate, result.path
+        # A node may have no route to a made-up address, and only a load balancer checks health.
+        is_unrouted = result.has_failed_on_sender and fate.outcome is Outcome.LOST
+        is_health_check = path.destination.kind is DestinationKind.HEALTH_CHECK
+        if fate.is_intended or fate.is_policy or is_health_check:
+            return True
+        if fate.has_cause:
+            return is_unrouted and path.source.is_made_up
+        return self.is_expected is not None and self.is_expected(result)
+
     def _doubt(self, result: ProbeResult, masqueraded: Collection[Destination]) -> str:
         """Return why a repeated failure doesn't show that real clients fail, or "".
 
@@ -302,6 +322,19 @@ def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
     nodes = [cell.node for cell in unknown if (cell.path, cell.text) == (worst.path, worst.text)]
     path = f"from {describe(worst.path.source)} to {worst.path.label} on {abbreviate_list(nodes)}"
     return f"{text}; not known: {path}: {worst.text}"
+
+
+def suspected_outages(cells: Iterable[Cell]) -> list[Cell]:
+    """Return the cells that suggest an outage, even if none proves it.
+
+    They are those of an address whose every probe failed, and those that lost full-size packets.
+    """
+    tested = [c for c in cells if not (c.is_obsolete or c.fate.outcome is Outcome.UNSEEN)]
+    suspects = [c for c in tested if c.fate.outcome is Outcome.TOO_LARGE and not c.is_excused]
+    for group in group_by(tested, lambda cell: cell.path.destination).values():
+        if all(cell.fate.has_failed and not cell.is_excused for cell in group):
+            suspects += [cell for cell in group if cell.fate.outcome is not Outcome.TOO_LARGE]
+    return suspects
 
 
 def why_untested(cells: Sequence[Cell]) -> str:

@@ -7,8 +7,10 @@ import msgspec
 from agent.addresses import is_loopback
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
 
-#: Maximum number of endpoints that one command connects to.
+#: Maximum number of endpoints that one command aims probes at.
 MAX_ENDPOINTS = 10
+#: Maximum number of endpoints that one command tests with a plain connection.
+MAX_CONNECTIONS = 250
 #: Linux takes three seconds to give up on an ARP or NDP lookup. Wait longer than that, so that a
 #: failed lookup is reported as "unreachable" rather than as a timeout.
 CONNECT_TIMEOUT_SECONDS = 4.0
@@ -207,6 +209,17 @@ class ProbeResult(msgspec.Struct, frozen=True):
     def has_failed_on_sender(self) -> bool:
         """Whether the probe or its reply failed on the node that sent it."""
         return self.fate.has_cause and self.place == self.node
+
+
+class SuspectAddress(msgspec.Struct, frozen=True):
+    """A Service's address at which every probe failed, or full-size packets were lost.
+
+    It ``is_silent`` if the node saw no cause, so that a policy on another node may be to blame.
+    """
+
+    service: str
+    address: str
+    is_silent: bool
 
 
 class ConnectResult(enum.Enum):

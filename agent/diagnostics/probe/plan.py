@@ -112,6 +112,13 @@ def repeat_delay(min_sync_period: float) -> float:
     return REPEAT_DELAY_SECONDS + min(max(min_sync_period, 0), _MAX_SYNC_PERIOD_SECONDS)
 
 
+def describe_connections(count: int, total: int) -> str:
+    """Return a sentence that says how many of ``total`` endpoints got a plain connection."""
+    if count == total:
+        return f"All {total:,} endpoints got a plain connection."
+    return f"Only {count} of {total:,} endpoints got a plain connection. Each run picks others."
+
+
 def shuffled[T](items: Iterable[T]) -> list[T]:
     """Return distinct items in an order that holds for one command, and differs for the next.
 

@@ -31,6 +31,21 @@ def check_ignored_addresses(facts: Facts) -> Iterator[Conclusion]:
         yield Conclusion(problem, (f"It has no rules on {nodes_text(facts, nodes)}.",))
 
 
+def check_source_ranges(facts: Facts) -> Iterator[Conclusion]:
+    """Yield the clients that ``loadBalancerSourceRanges`` shuts out, whatever else is wrong."""
+    for destination in facts.destinations:
+        if not (port := facts.port_of(destination)) or not destination.has_rules:
+            continue
+        ip = facts.client.ips.get(destination.family)
+        if port.service.denies_everyone(destination):
+            # One of two IP families may be closed on purpose.
+            is_needed = ip or {each.family for each in facts.destinations} == {destination.family}
+            severity = Severity.FAULT if is_needed else Severity.NOTE
+            yield Conclusion(port.service.describe_source_ranges(destination), severity=severity)
+        elif ip and facts.is_outside_source_ranges(destination):
+            yield Conclusion(f"{port.service.describe_source_ranges(destination)}, not {ip}")
+
+
 def check(facts: Facts) -> Iterator[Conclusion]:
     """Yield the problems with each destination, and then those with routes and sysctls."""
     for destination in facts.all_destinations:
@@ -79,18 +94,12 @@ def _check_differences(facts: Facts, destination: Destination) -> Iterator[Concl
 
 
 def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion]:
-    """Report the clients that ``loadBalancerSourceRanges`` or a Local traffic policy shuts out."""
+    """Report the clients that a Local traffic policy shuts out."""
     port = facts.port_of(destination)
     if not (port and port.endpoints and destination.has_rules):
         return
-    ip = facts.client.ips.get(destination.family)
-    if port.service.denies_everyone(destination):
-        # One of two IP families may be closed on purpose.
-        is_needed = ip or {each.family for each in facts.destinations} == {destination.family}
-        severity = Severity.FAULT if is_needed else Severity.NOTE
-        yield Conclusion(port.service.describe_source_ranges(destination), severity=severity)
-    elif ip and facts.is_outside_source_ranges(destination):
-        yield Conclusion(f"{port.service.describe_source_ranges(destination)}, not {ip}")
+    if destination.family in facts.client.ips and facts.is_outside_source_ranges(destination):
+        return  # the client never gets as far as the policy
 
     nodes = facts.translating_nodes(destination)
     lacking = [node.name for node in nodes if facts.lacks_local_endpoint(destination, node)]

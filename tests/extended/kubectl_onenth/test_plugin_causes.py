@@ -214,7 +214,7 @@ def aiming_nodes(cluster: ExecCluster) -> dict[str, set[str]]:
 
 
 def test_endpoints_are_sampled_for_a_large_service_on_many_nodes(cluster: ExecCluster) -> None:
-    """Five nodes aim at ten endpoints, each of which also gets a connection from its own node."""
+    """Five nodes aim at ten endpoints, and every endpoint gets a connection from its own node."""
     web, _ = web_objects()
     endpoints = (objects.endpoint(f"10.70.0.{n}", f"node-{n // 5 + 2}") for n in range(1, 240))
     ports = [{"name": "http", "port": 8080}]
@@ -226,7 +226,7 @@ def test_endpoints_are_sampled_for_a_large_service_on_many_nodes(cluster: ExecCl
     lines = explain(cluster, "--connect")
 
     assert [len(endpoints) for endpoints in aiming_nodes(cluster).values()] == [10] * 5
-    assert len({node for node, _ in requested_connections(cluster)}) == 10
+    assert len(set(requested_connections(cluster))) == 239
     assert "but only 10 of 239 endpoints were probed" in lines[0]
     assert "each endpoint from more than 5 nodes" in " ".join(lines)
 

@@ -206,7 +206,7 @@ def test_udp_port_without_a_reply_counts_as_open_only_if_a_closed_port_refuses(n
     assert results == ["accepted", "refused", "no answer"]
 
 
-@pytest.mark.parametrize(("options", "status"), [(["--from=node"], 1), ([], 0)])
+@pytest.mark.parametrize(("options", "status"), [(["--from=node"], 1), ([], 2)])
 def test_unresponsive_remote_endpoint_is_a_problem_only_if_the_client_is_the_node(
     node: Node, options: list[str], status: int
 ) -> None:
@@ -217,4 +217,4 @@ def test_unresponsive_remote_endpoint_is_a_problem_only_if_the_client_is_the_nod
 
     result = node.onenth("explain", WEB, "--connect", *options, status=status)
 
-    assert ("a NetworkPolicy may deny" in " ".join(result.stdout.split())) == (status == 0)
+    assert ("a NetworkPolicy may deny" in " ".join(result.stdout.split())) == (status == 2)

@@ -46,7 +46,7 @@ def test_a_service_name_is_an_error_that_suggests_probes(node: Namespace) -> Non
         (f"[{B}]:80", "8080: accepted", 0),
         (f"{NODE_PORT}", "8080: accepted", 0),
         ("10.97.0.4:80", "default/empty has no endpoints", 1),
-        ("203.0.113.1:80 --from=8.8.8.8", "filter KUBE-PROXY-FIREWALL rule 1", 1),
+        ("203.0.113.1:80 --from=8.8.8.8", "outside loadBalancerSourceRanges", 1),
     ],
     ids=["IPv4", "IPv6", "node port", "no endpoints", "source ranges"],
 )

@@ -1,6 +1,7 @@
 """Tests how ``onenth verify --connect`` reports host firewalls that block Service traffic.
 
-``verify`` distinguishes *findings*, which make it fail, from inconclusive probes, which don't.
+``verify`` distinguishes *findings*, which make it fail, from inconclusive probes. Those exit with
+2 if an address fails every probe.
 """
 
 import contextlib
@@ -67,7 +68,7 @@ def _node(
 def verify(node: Namespace) -> dict[str, Any]:
     result = run_onenth(node, "verify", "--connect", "-ojson")
     report: dict[str, Any] = json.loads(result.stdout)
-    assert result.returncode == bool(report["findings"])
+    assert result.returncode == (1 if report["findings"] else 2 if report["suspects"] else 0)
     return report
 
 
@@ -118,7 +119,7 @@ def test_a_rule_that_only_stops_a_made_up_address_is_inconclusive(
 
     (text,) = (text for text in report["inconclusive"] if "from outside" in text)
     assert (blocked in text, "by inet filter c rule 1" in text) == (True, True), text
-    assert report["findings"] == []
+    assert (report["findings"], report["ok"]) == ([], False)
 
 
 def test_the_last_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
@@ -129,7 +130,7 @@ def test_the_last_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
     finally:
         node.run(["iptables-nft", "-D", *rule.split()])
 
-    assert output.splitlines()[-1].startswith("no findings, but some probes failed")
+    assert output.splitlines()[-1] == f"no findings, but connections to {NODE_PORT} may fail"
 
 
 @pytest.mark.parametrize(
@@ -146,6 +147,12 @@ def test_a_rule_that_may_be_intended_is_not_a_finding(
     node: Namespace, hook: str, rules: str
 ) -> None:
     assert verify_with(node, hook, rules)["findings"] == []
+
+
+def test_source_ranges_and_network_policies_that_stop_every_probe_are_ok(node: Namespace) -> None:
+    assert verify_with(node, "forward priority 0", "jump cali-tw-1; }; chain cali-tw-1 { drop")[
+        "ok"
+    ]
 
 
 def test_the_policy_of_a_table_that_another_process_owns_is_named(node: Namespace) -> None:
