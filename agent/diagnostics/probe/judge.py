@@ -7,6 +7,7 @@ Before it, ``follow`` combines what the nodes saw of each probe into one result.
 
 import dataclasses
 import enum
+import re
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.probe.model import Connection, Path, Probe, ProbeReport, Source
     from agent.diagnostics.target import Destination
+
+#: A match on the source address, as iptables or nft prints it.
+_SOURCE_MATCH = re.compile(r" -s | --src-range | --match-set \S+ src |\bip6? saddr ")
 
 
 class Verdict(enum.Enum):
@@ -254,13 +258,14 @@ class Judge:
 
     def _is_excused(self, result: ProbeResult) -> bool:
         fate, path = result.fate, result.path
-        # A node may have no route to a made-up address, and only a load balancer checks health.
+        # A made-up address may have no route, or be outside the sources that a rule names. And only
+        # a load balancer checks health.
         is_unrouted = result.has_failed_on_sender and fate.outcome is Outcome.LOST
         is_health_check = path.destination.kind is DestinationKind.HEALTH_CHECK
         if fate.is_intended or fate.is_policy or is_health_check:
             return True
         if fate.has_cause:
-            return is_unrouted and path.source.is_made_up
+            return path.source.is_made_up and (is_unrouted or bool(_SOURCE_MATCH.search(fate.rule)))
         return self.is_expected is not None and self.is_expected(result)
 
     def _doubt(self, result: ProbeResult, masqueraded: Collection[Destination]) -> str:

@@ -25,12 +25,17 @@ if TYPE_CHECKING:
     from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 TOO_LARGE = Fate(Outcome.TOO_LARGE, "small packets pass, but those of 1450 bytes don't")
+UNLISTED = Fate(Outcome.STOPPED, "dropped", rule="-A PREROUTING ! -s 172.20.0.0/24 -j DROP")
 SILENT = Fate(Outcome.NO_REPLY, "no reply came")
 RESTRICTED = {**BALANCER, "loadBalancerSourceRanges": ["198.51.100.0/24"]}
 
 
-@pytest.mark.parametrize(("fate", "status"), [(DROPPED, 2), (DENIED, 0)], ids=["drop", "policy"])
-def test_a_node_port_that_stops_every_probe_is_incomplete_unless_a_policy_does(
+@pytest.mark.parametrize(
+    ("fate", "status"),
+    [(DROPPED, 2), (DENIED, 0), (UNLISTED, 0)],
+    ids=["drop", "policy", "allowlist"],
+)
+def test_a_node_port_that_stops_every_probe_is_incomplete_unless_that_is_intended(
     shop: Shop, fate: Fate, status: int
 ) -> None:
     shop.firewall = lambda path, _: fate if path.destination.is_external else None

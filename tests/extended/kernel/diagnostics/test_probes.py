@@ -236,7 +236,7 @@ BLIND_SPOTS = {
             "0 of 1 paths pass; not known",
             "{iptables} -t raw -I PREROUTING -s 203.0.113.0/24 -j DROP",
             client="ext",
-            status=2,
+            status=0,
         ),
         "the outside address is made up (use --from IP). The rule: -A PREROUTING -s 203.0.113.0/24",
     ),

@@ -119,7 +119,7 @@ def test_a_rule_that_only_stops_a_made_up_address_is_inconclusive(
 
     (text,) = (text for text in report["inconclusive"] if "from outside" in text)
     assert (blocked in text, "by inet filter c rule 1" in text) == (True, True), text
-    assert (report["findings"], report["ok"]) == ([], False)
+    assert (report["findings"], report["ok"]) == ([], "saddr" in rule)
 
 
 def test_the_last_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
