@@ -14,6 +14,7 @@ from agent.linux.nft.chain import MAX_COMMENT
 from kubectl_onenth.objects.network_policies import Direction
 from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand, take_sample
 from kubectl_onenth.objects.pod_object import labels_text
+from kubectl_onenth.reports.failing_services import ClientNames
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, top_report
@@ -72,7 +73,10 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
     """Collect the status of each node's agent."""
     decode = functools.partial(decode_json, kind=NodeStatus)
     responses = _run_on_nodes(agent_runner, nodes, ["status", JSON], decode)
-    return status_report([(node, responses[node.name]) for node in nodes])
+    clients = ClientNames(
+        lambda node: agent_runner.client.pods("", field_selector=f"spec.nodeName={node}")
+    )
+    return status_report([(node, responses[node.name]) for node in nodes], clients)
 
 
 def count_connections(

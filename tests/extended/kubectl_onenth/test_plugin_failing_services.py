@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.report.agent_status import FailingService
-from tests.support.kubectl_onenth.exec_cluster import FakeNode
+from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
 
 
@@ -78,6 +78,24 @@ def test_first_line_blames_no_service_for_a_call_to_the_wrong_place(cluster, rea
 
     assert output.startswith(f"healthy on a{clause}\n")
     assert reason in output
+
+
+def test_clients_are_shown_as_pods_where_possible(cluster):
+    parties = {"clients": ("10.1.0.5", "192.0.2.7"), "endpoints": ("10.1.2.9",)}
+    cluster.reset([node("a", failing("shop/web", **parties))], pod("cart-1", "a", "10.1.0.5"))
+
+    output = kubectl_onenth(cluster, "status").stdout
+
+    assert "\n  from shop/cart-1, 192.0.2.7; no reply from 10.1.2.9\n" in output
+
+
+def test_pod_that_got_a_clients_ip_after_the_outage_is_not_blamed(cluster):
+    past = failing("shop/web", idle=600, clients=("10.1.0.5",), until="2026-01-31T12:05:00Z")
+    newer = pod("cart-1", "a", "10.1.0.5")
+    newer["metadata"]["creationTimestamp"] = "2026-01-31T12:06:00Z"
+    cluster.reset([node("a", past_failures=(past,))], newer)
+
+    assert "\n  from 10.1.0.5\n" in kubectl_onenth(cluster, "status").stdout
 
 
 def test_top_shows_only_the_failures_of_the_selected_service(cluster):
