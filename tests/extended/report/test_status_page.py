@@ -90,15 +90,13 @@ def top_row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> 
         "family": "IPv4",
         "service": name or f"shop/service-{number}:http",
         "protocol": "tcp",
-        "local": False,
         "total": total,
-        "expected": f"1/{len(shares)}",
         "algorithm": "random",
-        "p": 0.5,
-        "fair": True,
+        "unanswered": 0,
         "established": 0,
         "endpoints": [
             {"endpoint": f"10.64.{number // 250}.{number % 250}:{port}", "total": share,
+             "unanswered": 0,
              "proportion": share / total, "established": 0, "unresponsive": False, "ejected": False}
             for port, share in enumerate(shares)
         ],
@@ -109,12 +107,12 @@ def top_row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> 
 def _page() -> Iterator[Page]:
     """Serve a status page with 5,000 Services, and open it in Chromium.
 
-    One Service has failing endpoints. Another has HTML in its name and an uneven connection
-    distribution. The same HTML also appears in the error message for an invalid object.
+    One Service has failing endpoints. Another has HTML in its name and the most connections.
+    The same HTML also appears in the error message for an invalid object.
     """
     rows = [
         *map(top_row, range(4999)),
-        top_row(5000, f"shop/{HTML}", (60, 30, 10)) | {"fair": False},
+        top_row(5000, f"shop/{HTML}", (600, 300, 100)),
     ]
     rows[7]["endpoints"][0]["ejected"] = rows[7]["endpoints"][1]["unresponsive"] = True
     harness = ReportingHarness()
@@ -130,7 +128,7 @@ def _page() -> Iterator[Page]:
         harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
         refused = Failure(cluster.key("db"), "5432/TCP", Reason.REFUSED)
         harness.reporter.observe(FailuresCounted(Family.V4, {refused: 3}))
-        connections = constant(json.dumps({"rows": rows}))
+        connections = constant(json.dumps({"rows": rows, "hidden": 70}))
         routes = status_routes(harness.reporter.status) | {"/statusz/connections": connections}
         server = HttpServer("status", "127.0.0.1:0", routes)
         server.start()
@@ -143,14 +141,14 @@ def _page() -> Iterator[Page]:
 def test_html_in_names_and_errors_is_shown_as_text(page: Page) -> None:
     """Markup in a Service name or an error message must not create elements or run scripts.
 
-    The test also checks the row order: Services with failing endpoints come first, then those whose
-    connections are unevenly distributed.
+    The test also checks the row order: Services with failing endpoints come first,
+    then the busiest.
     """
-    failing, uneven = (page.locator("#list a").nth(n).inner_text().split("\n") for n in (0, 1))
+    failing, busiest = (page.locator("#list a").nth(n).inner_text().split("\n") for n in (0, 1))
 
     assert failing[1] == "1 unresponsive · 1 ejected · 2 endpoints, tcp, IPv4"
-    assert uneven[:2] == [f"shop/{HTML}", "not random · 3 endpoints, tcp, IPv4"]
-    assert uneven[-3:] == ["60.0%", "30.0%", "10.0%"]
+    assert busiest[:2] == [f"shop/{HTML}", "3 endpoints, tcp, IPv4"]
+    assert busiest[-3:] == ["60.0%", "30.0%", "10.0%"]
     expect(page.locator("#problems")).to_contain_text(HTML)
     expect(page).to_have_title("onenth on node-a")
     expect(page.locator("img")).to_have_count(0)
@@ -168,6 +166,10 @@ def test_the_page_stays_usable_with_thousands_of_services(page: Page) -> None:
     page.get_by_role("searchbox").fill("service-4321")
     expect(services).to_have_count(1)
     expect(services).to_contain_text("shop/service-4321:http")
+
+
+def test_the_page_says_how_many_idle_ports_it_leaves_out(page: Page) -> None:
+    expect(page.locator("#numbers")).to_contain_text("70idle ports not shown")
 
 
 def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
