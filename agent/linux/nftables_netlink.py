@@ -187,6 +187,15 @@ def _chains_in(family: Family, table: str) -> Iterator[dict[int, bytes]]:
     return (each for each in chains if each.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in each)
 
 
+def use_counts_of(family: Family, table: str, chains: Iterable[str]) -> dict[str, int]:
+    """Like ``use_counts``, for those of ``chains`` that exist. It reads no others."""
+    bodies = (string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, name) for name in chains)
+    return {
+        decode_string(chain[_CHAIN_NAME]): int.from_bytes(chain.get(_CHAIN_USE, b""), "big")
+        for chain in map(values, _look_up_all(f"chains of {table}", family, _GET_CHAIN, bodies))
+    }
+
+
 def _dump_chains(family: Family) -> Iterator[bytes]:
     """Yield at least one message for each chain. The kernel can't limit this dump to a table."""
     action = f"listing chains of {family.value}"
@@ -272,16 +281,19 @@ def find_elements(
             element = attribute(kind, element, nested=True)
         return string(_SET_TABLE, table) + string(_SET_NAME, name) + element
 
-    action = f"looking up {name}"
-    found = []
+    replies = _look_up_all(name, family, _GET_ELEMENTS, map(request, keys))
+    return [values(element, 0) for element in _set_elements(b"".join(replies))]
+
+
+def _look_up_all(what: str, family: Family, kind: int, bodies: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the reply to each request for an object that exists."""
+    action = f"looking up {what}"
     with NetlinkSocket() as channel:
-        for batch in itertools.batched(keys, _MAX_LOOKUPS_PER_BATCH, strict=False):
-            bodies = list(map(request, batch))
-            replies, errors = channel.query_batch(action, FAMILIES[family], _GET_ELEMENTS, bodies)
+        for batch in itertools.batched(bodies, _MAX_LOOKUPS_PER_BATCH, strict=False):
+            replies, errors = channel.query_batch(action, FAMILIES[family], kind, batch)
             if failures := set(errors) - {errno.ENOENT}:
                 raise error_from_errno(action, failures.pop())
-            found += [values(element, 0) for element in _set_elements(b"".join(replies))]
-    return found
+            yield from replies
 
 
 def _set_elements(data: bytes) -> Iterator[bytes]:

@@ -194,7 +194,7 @@ class NoKernel:
         """Report that the table has no chains."""
         return set()
 
-    def use_counts(self, _table: str) -> dict[str, int]:
+    def use_counts(self, _table: str, _names: object) -> dict[str, int]:
         """Report that no chain is in use."""
         return {}
 

@@ -117,10 +117,11 @@ class FakeKernel:
         self._maybe_fail_read(table, ())
         return set(self._tables[table])
 
-    def use_counts(self, table: str) -> Counter[str]:
+    def use_counts(self, table: str, names: Collection[str]) -> dict[str, int]:
         self._maybe_fail_read(table, ())
         rules = [(chain, text) for chain, texts in self.texts(table).items() for text in texts]
-        return Counter(name for chain, text in rules for name in (chain, text.rpartition(" ")[2]))
+        uses = Counter(name for chain, text in rules for name in (chain, text.rpartition(" ")[2]))
+        return uses if self.is_legacy else {name: uses[name] for name in names if name in uses}
 
     def read_chains(self, table: str, names: Collection[str]) -> dict[str, list[str]]:
         self._maybe_fail_read(table, names)

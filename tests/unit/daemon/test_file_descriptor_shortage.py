@@ -55,9 +55,9 @@ def iptables(backend: Backend) -> Iptables:
         lambda: legacy_tables(Family.V4),
         tcp_timeouts,
         lambda: iptables(Backend.NFT).read_chains("nat", ["OUTPUT"]),
-        lambda: iptables(Backend.NFT).use_counts("nat"),
+        lambda: iptables(Backend.NFT).use_counts("nat", ["OUTPUT"]),
         lambda: iptables(Backend.LEGACY).read_chains("nat", ["OUTPUT"]),
-        lambda: iptables(Backend.LEGACY).use_counts("nat"),
+        lambda: iptables(Backend.LEGACY).use_counts("nat", ["OUTPUT"]),
         lambda: list_table(Family.V4, SubprocessRunner()),
     ],
     ids=[

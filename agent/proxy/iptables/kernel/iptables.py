@@ -295,10 +295,10 @@ class Iptables:
             return declared_chains(dump)
         return self.tool.chains(self.family, [table], self._runner)
 
-    def use_counts(self, table: str) -> Mapping[str, int]:
-        """Map each of our chains to its number of rules plus the number of jumps to it."""
+    def use_counts(self, table: str, names: Sequence[str]) -> Mapping[str, int]:
+        """Count the rules in, and jumps to, each of ``names``, or on legacy each of our chains."""
         if not self.is_legacy:
-            return nftables_netlink.use_counts(self.family, table)
+            return nftables_netlink.use_counts_of(self.family, table, names)
         dump = self._try_dump(table)
         if dump is None:  # as in ``read_chains``
             dump = self._list(table, [name for name in self.chains(table) if "KUBE-" in name])

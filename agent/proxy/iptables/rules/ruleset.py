@@ -199,15 +199,6 @@ class RuleSet:
             if (names := [name for _, name in port.client_sets if name])
         }
 
-    def nat_rules(self) -> Iterator[str]:
-        """Yield every rule of the nat table's chains, except for the built-in ones."""
-        for chain in self.chains(()):
-            if chain[0] == "nat":
-                yield from (text for _, text in self.shared(chain))
-        for ports in self.services.values():
-            for _, rules in iter_chains(ports):
-                yield from rules
-
     def owner_of(self, table: str, line: str) -> Key | None:
         """Return the Service whose rule a line of iptables-restore input appends, if any."""
         if not line.startswith("-A "):

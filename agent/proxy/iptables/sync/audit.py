@@ -30,7 +30,15 @@ from agent.proxy.sync.drift import Drift, sample_size
 from agent.text import unique
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import (
+        Callable,
+        Container,
+        Generator,
+        Iterable,
+        Iterator,
+        Mapping,
+        Sequence,
+    )
     from collections.abc import Set as AbstractSet
 
     from agent.proxy.cluster.objects import Key
@@ -47,6 +55,8 @@ _RULES_PER_SLICE = 1000
 _RULES_PER_LEGACY_SLICE = 60_000
 #: A full sync has no reason to pause, so on nft, its slices only limit the memory.
 _RULES_PER_FULL_SLICE = 10_000
+#: How many chains' use counts to check between two syncs.
+_COUNTS_PER_SLICE = 2000
 _STAMP = re.compile(r'-m comment --comment "onenth write \w+"')
 
 
@@ -115,7 +125,7 @@ class Audit:
         revision = self._kernel.revision("nat")
         try:
             is_counted = revision is not None and revision == self._counted
-            depleted = [] if is_counted else self._depleted_chains()
+            depleted = [] if is_counted else (yield from self._find_depleted_chains())
             # The filter table has no stamp to reveal a restored copy, so check all its branches.
             chains = itertools.chain(self._branches("filter"), unique(depleted + sample))
             yield from self._check(chains, finds_strays=is_last)
@@ -219,23 +229,39 @@ class Audit:
             for name, rules in iter_chains(self._rules.services.get(key, {})):
                 yield ("nat", name), key, len(rules)
 
-    def _depleted_chains(self) -> list[_SizedChain]:
+    def _find_depleted_chains(self) -> Generator[list[Drift], None, list[_SizedChain]]:
         """Return the nat chains that have too few rules, or too few jumps to them.
 
         Other programs' jumps can make up for a chain's lost rules, but not for the jumps that those
         rules made. So the other chains of the same Services are returned too.
 
-        This is only a hint, as the kernel's list can miss a chain while another program commits.
+        This yields no drift after each slice, so that syncs can run. They may outdate the counts,
+        so the result is only a hint.
         """
-        uses = self._kernel.use_counts("nat")
-        jumps = Counter(text.rpartition(" ")[2] for text in self._rules.nat_rules())
-        depleted = [
-            ((table, name), owner, size)
-            for (table, name), owner, size in self._nat_chains()
-            if uses.get(name, -1) < size + jumps[name]
-        ]
-        services = {owner for _, owner, _ in depleted if owner}
-        return [*depleted, *self._own_chains(services)]
+        rules = self._rules
+        services = dict(rules.services)
+        shared = (rules.shared(chain) for chain in rules.chains(()) if chain[0] == "nat")
+        jumps = Counter(_target(text) for owned in shared for _, text in owned)
+
+        def own_chains() -> Iterator[_SizedChain]:
+            for key, ports in services.items():
+                chains = dict(iter_chains(ports))
+                jumps.update(_target(text) for texts in chains.values() for text in texts)
+                yield from ((("nat", name), key, len(texts)) for name, texts in chains.items())
+
+        depleted = []
+        uses: Mapping[str, int] = {}
+        everything = itertools.chain(list(self._branches("nat")), own_chains())
+        for part in itertools.batched(everything, _COUNTS_PER_SLICE, strict=False):
+            if not (uses and self._kernel.is_legacy):  # legacy returns all of them at once
+                uses = self._kernel.use_counts("nat", [name for (_, name), _, _ in part])
+            depleted += [
+                ((table, name), owner, size)
+                for (table, name), owner, size in part
+                if uses.get(name, -1) < size + jumps.pop(name, 0)
+            ]
+            yield []
+        return [*depleted, *self._own_chains({owner for _, owner, _ in depleted if owner})]
 
     # Comparing ---------------------------------------------------------------------------
 
@@ -289,6 +315,10 @@ class Audit:
     def _stray_chains(self, table: str) -> list[Drift]:
         existing = {(table, name) for name in self._kernel.chains(table)} - self.undeletable
         return [Drift(table, name, "stray") for _, name in self.unused(existing)]
+
+
+def _target(rule: str) -> str:
+    return rule.rpartition(" ")[2]
 
 
 def _take(others: Iterator[_SizedChain], rules: float) -> ChainOwners:

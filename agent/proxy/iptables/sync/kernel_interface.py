@@ -97,8 +97,11 @@ class Kernel(Protocol):
     def chains(self, table: str) -> set[str]:
         """Return the names of the table's chains."""
 
-    def use_counts(self, table: str) -> Mapping[str, int]:
-        """Map each of the table's chains to its number of rules plus the number of jumps to it."""
+    def use_counts(self, table: str, names: Sequence[str]) -> Mapping[str, int]:
+        """Map chains to their number of rules plus the number of jumps to them.
+
+        On legacy, which has to read the whole table, the result isn't limited to ``names``.
+        """
 
     def read_chains(self, table: str, names: Collection[str]) -> Mapping[str, Sequence[str]]:
         """Map each of the named chains that exists to its rules, without ``-A CHAIN``."""

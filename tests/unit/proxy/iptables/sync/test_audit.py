@@ -248,6 +248,28 @@ def test_deleting_a_service_does_not_restart_the_sampling() -> None:
     assert first.isdisjoint(drift.service for drift in node.audit())
 
 
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_syncs_can_run_while_the_use_counts_are_checked(
+    monkeypatch: pytest.MonkeyPatch, *, is_legacy: bool
+) -> None:
+    """They cause no false drift, and don't hide a flush of a chain that the sample leaves out."""
+    monkeypatch.setattr("agent.proxy.iptables.sync.audit._COUNTS_PER_SLICE", 20)
+    node = IptablesNode(150)
+    node.put("web", 200, "10.0.0.1")
+    node.sync()
+    node.kernel.is_legacy = is_legacy
+    node.kernel.tamper("nat", f"-F {SEP}")
+    node.kernel.reads.clear()
+    audit = node.syncer.audit()
+
+    assert (next(audit), node.kernel.reads) == ([], [])
+    for number in range(3):
+        node.put("changing", 201, *(f"10.0.1.{n + 1}" for n in range(3 - number)))
+        node.sync()
+        assert next(audit) == []
+    assert [item for drift in audit for item in drift] == [Drift("nat", SEP, "changed", key())]
+
+
 def audits_that_read(node: IptablesNode, count: int) -> int:
     total = 0
     for _ in range(count):
