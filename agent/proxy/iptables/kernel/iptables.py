@@ -425,7 +425,7 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
     """
     missing: dict[Family, str] = {}
     errors: dict[tuple[Family, str], RestoreError | None] = {}
-    names = tuple(counters)
+    counting = {name: f"-m nfacct --nfacct-name {name} -j RETURN" for name in counters}
     for family in Family:
         iptables = Iptables(tool, family, runner=runner)
         try:
@@ -435,12 +435,15 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
                 raise
             missing[family] = str(error)
             continue
+        if not _rule_error(iptables, _LOAD_BALANCING_RULE, *counting.values()):
+            errors |= {(family, name): None for name in counting}
+            continue
+
         failure = _rule_error(iptables, _LOAD_BALANCING_RULE)
         if failure and failure.kind is RestoreErrorKind.INPUT:
             missing[family] = f"the kernel rejected '{_LOAD_BALANCING_RULE}': {failure}"
             continue
-        for name in names:
-            rule = f"-m nfacct --nfacct-name {name} -j RETURN"
+        for name, rule in counting.items():
             errors[family, name] = _rule_error(iptables, rule)
 
     if len(missing) == len(Family):
@@ -458,13 +461,13 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
     )
 
 
-def _rule_error(iptables: Iptables, rule: str) -> RestoreError | None:
-    """Return the error from adding a rule, or None if that works.
+def _rule_error(iptables: Iptables, *rules: str) -> RestoreError | None:
+    """Return the error from adding rules, or None if that works.
 
     This uses the filter table, since rewriting a large legacy nat table can take several seconds.
     """
     try:
-        iptables.check_rules("filter", [rule])
+        iptables.check_rules("filter", rules)
     except RestoreError as error:
         if error.is_transient:
             raise

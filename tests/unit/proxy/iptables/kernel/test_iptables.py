@@ -272,16 +272,24 @@ def test_unsupported_ip_family_is_skipped_unless_neither_works() -> None:
 def test_a_kernel_that_cannot_balance_connections_is_refused() -> None:
     no_match = ToolResult(2, "", "Couldn't load match `statistic'\n")
     with pytest.raises(HostError, match="-m statistic"):
-        probe(LEGACY, runner=FakeRunner(LISTED, no_match, LISTED, no_match))
+        probe(LEGACY, runner=FakeRunner(*2 * [LISTED, no_match, no_match]))
 
 
 def test_probing_does_not_rewrite_the_nat_table() -> None:
     """On legacy, that would delay every restart by seconds if the table is large."""
-    runner = FakeRunner(*2 * [LISTED, *ACCEPTED, *ACCEPTED])
+    runner = FakeRunner(*2 * [LISTED, *ACCEPTED])
     probe(LEGACY, runner=runner, counters=["c"])
 
     lines = [line for _, stdin in runner.calls for line in stdin.splitlines()]
     assert {line for line in lines if line.startswith("*")} == {"*filter"}
+
+
+def test_one_trial_per_family_proves_all_features() -> None:
+    runner = FakeRunner(*2 * [LISTED, *ACCEPTED])
+
+    capabilities = probe(NFT, runner=runner, counters=["a", "b"])
+
+    assert (len(capabilities.counters), len(runner.calls)) == (4, 6)
 
 
 def test_counter_is_not_used_if_its_probe_fails() -> None:
@@ -290,7 +298,7 @@ def test_counter_is_not_used_if_its_probe_fails() -> None:
     Here, the check fails for IPv4 but succeeds for IPv6.
     """
     no_match = ToolResult(2, "", "Couldn't load match `nfacct'\n")
-    runner = FakeRunner(LISTED, *ACCEPTED, no_match, LISTED, *ACCEPTED, *ACCEPTED)
+    runner = FakeRunner(LISTED, no_match, *ACCEPTED, no_match, LISTED, *ACCEPTED)
     capabilities = probe(LEGACY, runner=runner, counters=["c"])
 
     assert capabilities.counters == {(Family.V6, "c")}
@@ -312,7 +320,9 @@ SHORTAGES = pytest.mark.parametrize(
 
 @SHORTAGES
 @pytest.mark.parametrize(
-    "before", [(), (LISTED,), (LISTED, SUCCESS)], ids=["IP family", "load balancing", "counter"]
+    "before",
+    [(), (LISTED,), (LISTED, ToolResult(2, "", "Couldn't load match `nfacct'\n"), *ACCEPTED)],
+    ids=["IP family", "load balancing", "counter"],
 )
 def test_a_shortage_is_not_mistaken_for_a_missing_feature(
     before: tuple[ToolResult, ...], shortage: ToolResult | Exception
