@@ -157,7 +157,7 @@ unpack_prometheus() {
   done
 }
 
-download_from_debian() ( # download_from_debian RELEASE PACKAGE: uses this machine's apt mirror
+apt_from_debian() ( # apt_from_debian RELEASE ARGUMENT...: apt-get, with this machine's mirror
   cd "$scratch"
   local mirror options=(-o Dir::Etc::SourceList="$scratch/sources.list" -o Dir::Etc::SourceParts=-
     -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch")
@@ -166,8 +166,36 @@ download_from_debian() ( # download_from_debian RELEASE PACKAGE: uses this machi
   # shellcheck disable=SC2016 # $(REPO_URI) is expanded by apt, not by the shell
   mirror="$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >sources.list
-  apt-get "${options[@]}" update && apt-get "${options[@]}" download "$2"
+  apt-get "${options[@]}" update && apt-get "${options[@]}" "${@:2}"
 )
+
+download_from_debian() { # download_from_debian RELEASE PACKAGE
+  apt_from_debian "$1" download "$2"
+}
+
+# Each nft release can reserve more words, so the tests also load our tables with that of Debian's
+# testing suite. It needs that suite's libraries too.
+unpack_newest_nft() {
+  local root="$tools/newest-nft" archive
+  if [ -x "$tools/bin/nft-newest" ] || ! has apt-get; then
+    return
+  fi
+  echo "installing the newest nft in .tools"
+  mkdir -p "$scratch/nft/partial" "$tools/bin"
+  if ! quietly apt_from_debian testing install --download-only --yes --no-install-recommends \
+    -o Dir::State::status=/dev/null -o Dir::Cache::Archives="$scratch/nft" \
+    -o Debug::NoLocking=true nftables; then
+    echo "tests that need the newest nft will be skipped" >&2
+    return
+  fi
+  for archive in "$scratch"/nft/*.deb; do
+    dpkg-deb --extract "$archive" "$root"
+  done
+  local loader=("$root"/usr/lib/*-linux-*/ld-linux*)
+  printf '#!/bin/sh\nexec "%s" --library-path "%s" "%s" "$@"\n' \
+    "${loader[0]}" "${loader[0]%/*}" "$root/usr/sbin/nft" >"$tools/bin/nft-newest"
+  chmod +x "$tools/bin/nft-newest"
+}
 
 # Prefer Debian 13's etcd. The benchmarks need kube-apiserver to serve lists from its watch cache,
 # and Debian 12's etcd is too old for that.
@@ -299,6 +327,7 @@ install_for_all_tests() { # install_for_all_tests [--group GROUP]...
   install_conda_packages "${test_programs[@]}"
   unpack_prometheus
   unpack_etcd
+  unpack_newest_nft
   unpack_neighbors
   install_python_packages --group test-all "$@"
 }

@@ -27,6 +27,7 @@ FROM_DEBIAN = {
     "ipset",
     "ipvsadm",
     "nft",
+    "nft-newest",
     "prometheus",
     "promtool",
     "xtables-legacy-multi",
