@@ -117,9 +117,16 @@ _TCP_STATES = dict(
         start=1,
     )
 )
-_STATES = {"tcp": _TCP_STATES, "sctp": {_PROTOINFO_AND_ESTABLISHED["sctp"][1]: "established"}}
-#: Where the state is in CTA_PROTOINFO: it is the first attribute inside the protocol's own.
-_STATE_OFFSET = 8
+_STATUS_HEADER = struct.pack("=HH", 8, _STATUS)
+_TIMEOUT_HEADER = struct.pack("=HH", 8, _TIMEOUT)
+#: For each protocol, the bytes that precede its state in a message, and the states' names.
+_STATES = {
+    protocol: (
+        struct.pack("=HHH", NESTED | kind, 5, _PROTOINFO_STATE),
+        _TCP_STATES if protocol == "tcp" else {established: "established"},
+    )
+    for protocol, (kind, established) in _PROTOINFO_AND_ESTABLISHED.items()
+}
 _PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 
 Address = tuple[str, int]
@@ -287,16 +294,19 @@ def answered_dnat(
     """Stream the ``dnat_entries`` that have seen a reply, as ``(entry, state, seconds left)``.
 
     The state is as in ``tcp_state``. For UDP it is ``established``, and for SCTP that or "".
-    Decoding these fields in one pass takes half as long as asking for each.
+    Searching for these fields' headers is several times faster than walking the attributes.
     """
-    after_tuples = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
+    start = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
     for entry in _dump_dnat(family, "", destinations, replied=True):
-        fields = values(entry.message, after_tuples)
-        if fields[_STATUS][-1] & _SEEN_REPLY and entry.destination != entry.endpoint:
-            state = "established"
-            if info := fields.get(_PROTOINFO):
-                state = _STATES[entry.protocol].get(info[_STATE_OFFSET], "")
-            yield entry, state, int.from_bytes(fields.get(_TIMEOUT, b""), "big")
+        message = entry.message
+        status = message.find(_STATUS_HEADER, start) + 4
+        if message[status + 3] & _SEEN_REPLY and entry.destination != entry.endpoint:
+            state = "established"  # an offloaded connection may lack a state and a timeout
+            header, names = _STATES.get(entry.protocol, (b"", {}))
+            if header and (at := message.find(header, status)) >= 0:
+                state = names.get(message[at + len(header)], "")
+            at = message.find(_TIMEOUT_HEADER, status)
+            yield entry, state, int.from_bytes(message[at + 4 : at + 8], "big") if at >= 0 else 0
 
 
 def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
