@@ -74,7 +74,7 @@ lint: ## check types, imports, style, spelling, cited paths and security
 	@$(BIN)/python hack/cited_paths.py
 	@$(BIN)/zizmor --offline --quiet .github
 	@if command -v actionlint >/dev/null; then actionlint; fi
-	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh deploy/*.sh .ci/run; fi
+	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh deploy/*.sh deploy/systemd/onenth-load-firewall .ci/run; fi
 
 format: ## format the code with ruff
 	@hack/setup.sh lint

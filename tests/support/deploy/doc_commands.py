@@ -135,7 +135,10 @@ TRY_ON_KIND = [
 #: variables.
 FIREWALL_COMMANDS = [
     example.normalized
-    for heading in ("Host firewalls", "firewalld", "ufw", "netfilter-persistent", "nftables")
+    for heading in (
+        *("Host firewalls", "firewalld", "ufw"),
+        *("netfilter-persistent", "iptables-services", "nftables"),
+    )
     for example in read_examples(FIREWALLS_PAGE, heading)
 ]
 COMMANDS = [command for command in _read_all_commands() if not command.startswith(RUN_ELSEWHERE)]
