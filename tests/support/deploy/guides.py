@@ -60,6 +60,7 @@ class Section(enum.Enum):
     GRANT_EVENTS = _CHANGELOG, "If you manage the agent's RBAC"
     REMOVE_FULL = _CHANGELOG, "If a Service is annotated with `full`"
     ASK_FOR_FULL = _CHANGELOG, "If open connections must leave a dead node quickly"
+    EXTRACT_ALERTS = _CHANGELOG, "If you use plain Prometheus"
     PATCH_ONCE = _CHANGELOG, "If you migrated without `patch_kube_proxy`"
     PARK_INSTEAD = _CHANGELOG, "If you were about to run `remove_kube_proxy`"
     OPEN_OTHER_FAMILY = _CHANGELOG, "If a load balancer has source ranges"
