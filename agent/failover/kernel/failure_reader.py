@@ -117,7 +117,7 @@ class FailureReader(Worker):
 
     def _failures(self, readings: dict[str, Elements]) -> Iterator[tuple[Failure, int]]:
         """Yield the new failures at the Services' own addresses, with their numbers."""
-        counts = {
+        counts: dict[Reason, list[Count]] = {
             reason: list(self._counts(reason, readings))
             for reason in sets.TALLIES
             if reason is not Reason.UNANSWERED
@@ -152,9 +152,8 @@ class FailureReader(Worker):
             port = self._port_at(address) if is_untranslated else None
             if port and port.source_ranges and address[0] in port.load_balancer_ips:
                 clients = _allowed(clients, port.source_ranges)
-                yield Count(
-                    address, sum(by_client.get((*address, ip), 0) for ip in clients), clients
-                )
+                allowed = sum(by_client.get((*address, ip), 0) for ip in clients)
+                yield Count(address, allowed, clients)
             else:
                 yield Count(address, increase, clients)
 

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.support import objects
-from tests.support.failover.endpoints import PENDING, TARGET, Clients, failures
+from tests.support.failover.endpoints import PENDING, Clients, failures
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES
+from tests.support.objects import TARGET
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -227,8 +228,11 @@ def load_balancers_checks_of_a_local_node_port_are_no_outage(cluster: Cluster) -
 
 @scenario()
 def client_outside_the_source_ranges_lists_nothing(cluster: Cluster) -> None:
-    local = {"externalTrafficPolicy": "Local", "loadBalancerSourceRanges": ["192.0.2.222/32"]}
-    service = cluster.service(cluster.endpoints(1), **local)
+    service = cluster.service(
+        cluster.endpoints(1),
+        externalTrafficPolicy="Local",
+        loadBalancerSourceRanges=["192.0.2.222/32"],
+    )
     assert cluster.outcomes(service, 6, "external load-balancer", seconds=0.5) == {PENDING: 6}
 
     cluster.keep_up(V4)
