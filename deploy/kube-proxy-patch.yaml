@@ -1,4 +1,9 @@
 # A patch for kube-proxy's DaemonSet that keeps it off onenth's nodes (docs/migrate.md).
+# patch_kube_proxy adapts it to a kube-proxy that has its own node affinity or readiness probe.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: kube-proxy
 spec:
   template:
     spec:
@@ -8,9 +13,6 @@ spec:
             nodeSelectorTerms:
               - matchExpressions:
                   - {key: onenth.dev/proxy, operator: NotIn, values: [onenth]}
-                  # This patch replaces any existing terms, so repeat those that EKS sets.
-                  - {key: kubernetes.io/os, operator: In, values: [linux]}
-                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate, auto]}
       containers:
         - name: kube-proxy
           # onenth declares the same host port, so the scheduler waits for one proxy to exit before

@@ -3,6 +3,7 @@
 #
 #   source deploy/migration.sh
 #
+#   close_unused                allow external IPs and node ports on 127.0.0.1 only if they're in use
 #   patch_kube_proxy            keep kube-proxy off onenth's nodes, and kubeadm away from kube-proxy
 #   unpatch_kube_proxy          undo that
 #   unpark_kube_proxy           let kube-proxy run on new nodes again
@@ -22,6 +23,8 @@ MIGRATION_TIMEOUT=${MIGRATION_TIMEOUT:-300}
 MIGRATION_PAUSE=${MIGRATION_PAUSE:-30}
 # How many seconds to wait for the control plane to accept a label or to schedule a pod.
 MIGRATION_CONTROL_PLANE_TIMEOUT=${MIGRATION_CONTROL_PLANE_TIMEOUT:-30}
+# Whether to assume that node ports on 127.0.0.1 are in use where that can't be read: true or false.
+MIGRATION_ASSUME_LOCALHOST=${MIGRATION_ASSUME_LOCALHOST:-}
 
 # The nodes that onenth's DaemonSets can run on (docs/compatibility.md).
 _SUPPORTED_NODES='kubernetes.io/os=linux,eks.amazonaws.com/compute-type notin (fargate,auto)'
@@ -31,23 +34,53 @@ _SUPPORTED_NODES+=',!node-role.kubernetes.io/virtual-node'
 _CANNOT_START='[A-Za-z]*(Err|BackOff|Invalid|OOMKilled)[A-Za-z]*'
 # The exit status of _migrate_node and _roll_back_node for a node that was already down.
 _NODE_DOWN=75
+# The expression in kube-proxy-patch.yaml, as kubectl prints it.
+_NOT_ONENTH='{"key":"onenth.dev/proxy","operator":"NotIn","values":["onenth"]}'
+_REQUIRED=requiredDuringSchedulingIgnoredDuringExecution
+# Up to this many source ranges times ports, onenth applies all of a Service's (docs/limits.md).
+_MAX_SOURCE_RANGES=5000
+
+close_unused() {
+  local config services ips localhost values=()
+  config=$(_system_kubectl get configmap onenth-kube-proxy -o 'jsonpath={.data.*}') || return
+  config=$(tr -d "\"' " <<<"$config" | grep -v '^#')
+
+  # Chart values override the configuration, so set none where that is already restrictive.
+  if [[ $config != *AllowServiceExternalIPs:false* && $config != *allowedExternalIPs:* ]]; then
+    services=$(_services '{{if .spec.externalIPs}}{{.metadata.namespace}}/{{.metadata.name}}
+      {{- range .spec.externalIPs}} {{.}}{{end}}{{"\n"}}{{end}}') || return
+    printf 'Allowing these external IPs:\n%s\n' "${services:-none}"
+    ips=$(awk '{ for (i = 2; i <= NF; i++) print $i }' <<<"$services" | sort -u | paste -sd , -)
+    values+=(--set-literal "settings.ONENTH_ALLOWED_EXTERNAL_IPS=${ips:-none}")
+  fi
+  if grep -qE '(^|[{,])(mode:(ipvs|nftables)|localhostNodePorts:false)' <<<"$config"; then
+    localhost='as configured'
+  elif localhost=$(_is_localhost_used "$config"); then
+    values+=(--set "settings.ONENTH_IPTABLES_LOCALHOST_NODEPORTS=$localhost")
+  fi
+
+  helm upgrade onenth deploy/chart --namespace kube-system --reset-then-reuse-values "${values[@]}" >/dev/null \
+    && [[ -n $localhost ]] && echo "Node ports on 127.0.0.1: $localhost"
+}
 
 patch_kube_proxy() {
-  local default
+  local default patch
   default=$(_default_proxy) || return
   if [[ $default == onenth ]]; then
     _delete_dangerous_revisions && _set_kube_proxy_selector kube-proxy || return
   fi
-  _system_kubectl patch daemonset kube-proxy --patch-file deploy/kube-proxy-patch.yaml \
+  patch=$(_kube_proxy_patch) \
+    && _system_kubectl patch daemonset kube-proxy -p "$patch" \
     && _set_kubeadm_proxy_disabled true
 }
 
 unpatch_kube_proxy() {
-  local agents
+  local agents patch
   agents=$(_system_kubectl get daemonsets -l onenth.dev/default-proxy=onenth -o name) || return
   [[ -z $agents ]] || _fail "Make kube-proxy the default for new nodes first." || return
   _set_kube_proxy_selector null \
-    && _system_kubectl patch daemonset kube-proxy -p "$(grep -v onenth.dev/proxy deploy/kube-proxy-patch.yaml)" \
+    && patch=$(_kube_proxy_unpatch) \
+    && _system_kubectl patch daemonset kube-proxy -p "$patch" \
     && _set_kubeadm_proxy_disabled null
 }
 
@@ -56,10 +89,17 @@ unpark_kube_proxy() {
 }
 
 migrate() {
-  local affinity
+  local affinity stricter
   affinity=$(_system_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
   [[ $affinity == *onenth.dev/proxy* ]] \
     || _fail "Run patch_kube_proxy first, and make sure that no add-on manager reverts it." || return
+  stricter=$(_stricter_services) || return
+  if [[ -n $stricter ]]; then
+    echo "onenth denies clients of these Services that kube-proxy admits (docs/differences.md):"
+    echo "$stricter"
+    echo "Continuing in $MIGRATION_PAUSE seconds. To change their source ranges first, press Ctrl-C."
+    sleep "$MIGRATION_PAUSE" || return
+  fi
   _switch_nodes migrate onenth "$_SUPPORTED_NODES" "$@"
 }
 
@@ -106,6 +146,163 @@ _fail() {
 _default_proxy() {
   _system_kubectl get daemonset onenth -o 'jsonpath={.metadata.labels.onenth\.dev/default-proxy}' | grep . \
     || _fail "This needs the chart to be installed with migration.enabled=true."
+}
+
+# Prints a Go template for each Service that a Service proxy handles.
+_services() {
+  kubectl get services --all-namespaces --selector '!service.kubernetes.io/service-proxy-name' -o \
+    "go-template={{range .items}}{{if .spec.clusterIP}}{{if ne .spec.clusterIP \"None\"}}$1{{end}}{{end}}{{end}}"
+}
+
+# Usage: _is_localhost_used CONFIG, without spaces or quotes. Prints whether any node has accepted a
+# packet for a node port on 127.0.0.1 since it booted. Fails if that can't be told.
+_is_localhost_used() {
+  local node_ports pods pod port count unread=''
+  node_ports=$(_services '{{range .spec.ports}}{{with .nodePort}}{{.}}{{end}}{{end}}') && pods=$(_pods) || return
+  [[ -n $node_ports ]] || { echo false && return; }
+  port=$(sed -nE 's/.*metricsBindAddress:(\[[^]]*\]|[0-9.]*):([0-9]+).*/\2/p' <<<"$1")
+  pods=$(awk '$1 == "kube-proxy" || $1 == "onenth" { print $4 }' <<<"$pods")
+  [[ -n $pods ]] || unread=' any pod'
+
+  # shellcheck disable=SC2116 # zsh splits the output of a command, but not a variable
+  for pod in $(echo "$pods"); do
+    count=$(_metrics "$pod" "${port:-10249}" \
+      | awk '$1 == "kubeproxy_iptables_localhost_nodeports_accepted_packets_total" { print $2 }')
+    case $count in
+      0) ;;
+      '') unread+=" $pod" ;;
+      *) echo true && return ;;
+    esac
+  done
+  case ${unread:+unread}/$MIGRATION_ASSUME_LOCALHOST in
+    /*) echo false ;;
+    */true | */false) echo "$MIGRATION_ASSUME_LOCALHOST" ;;
+    *) _fail "Can't tell whether node ports on 127.0.0.1 are in use: no packet counter from$unread." \
+      "If clients such as a container runtime use them, set MIGRATION_ASSUME_LOCALHOST=true," \
+      "otherwise false, and repeat the command." ;;
+  esac
+}
+
+# Usage: _metrics POD PORT. Prints nothing if they can't be read. This takes a port-forward, because
+# kube-proxy serves them only on loopback, and its image has no HTTP client.
+_metrics() {
+  local pid line
+  sh -c 'echo $$ && exec kubectl "$@"' sh --namespace kube-system port-forward --address 127.0.0.1 "pod/$1" ":$2" | {
+    read -r pid
+    # "Forwarding from 127.0.0.1:PORT -> ..."
+    read -r -t "$MIGRATION_CONTROL_PLANE_TIMEOUT" line \
+      && curl --silent --show-error --noproxy '*' --max-time "$MIGRATION_CONTROL_PLANE_TIMEOUT" \
+        "http://$(cut -d ' ' -f 3 <<<"$line")/metrics"
+    kill "$pid" 2>/dev/null
+  }
+}
+
+# Prints each Service whose source ranges onenth applies more strictly than kube-proxy, and why.
+# This follows agent/proxy/state/external_addresses.py.
+_stricter_services() {
+  local node_ips services
+  node_ips=$(kubectl get nodes -o 'jsonpath={.items[*].status.addresses[*].address}') || return
+  # One line per Service, with tabs between the fields. Annotations can hold anything, so quote them.
+  services=$(_services '{{.metadata.namespace}}/{{.metadata.name}}
+    {{- "\t"}}{{range .spec.loadBalancerSourceRanges}}{{printf "%q" .}}{{end}}
+    {{- "\t"}}{{with .metadata.annotations}}{{with index . "service.beta.kubernetes.io/load-balancer-source-ranges"}}{{printf "%q" .}}{{end}}{{end}}
+    {{- "\t"}}{{with .metadata.annotations}}{{with index . "service.beta.kubernetes.io/azure-allowed-service-tags"}}{{printf "%q" .}}{{end}}{{end}}
+    {{- "\t"}}{{range .status.loadBalancer.ingress}}{{if .ip}}{{.ip}}={{or .ipMode "VIP"}} {{end}}{{end}}
+    {{- "\t"}}{{range .spec.externalIPs}}{{.}} {{end}}
+    {{- "\t"}}{{range .spec.clusterIPs}}{{.}} {{end}}
+    {{- "\t"}}{{with .spec.loadBalancerIP}}{{printf "%q" .}}{{end}}
+    {{- "\t"}}{{len .spec.ports}}{{"\n"}}') || return
+
+  printf '%s\n' "$node_ips" "$services" | awk -F '\t' -v limit="$_MAX_SOURCE_RANGES" '
+    function words(text, result) { gsub(/\\[nrt]|[",]/, " ", text); return split(text, result, " ") }
+    function family(address) { return address ~ /:/ ? "IPv6" : "IPv4" }
+    function has(list, ip) { return index(" " tolower(list) " ", " " tolower(ip) " ") }
+    function report(reason) { if (!seen[$1, reason]++) print "  " $1 ": " reason }
+    function is_restricted(ip) { return families[family(ip)] && !is_open[family(ip)] }
+
+    NR == 1 { node_ips = $0; next }
+    {
+      is_annotation = $2 == ""
+      if (is_annotation && words($4, list)) next
+      if (!(total = words(is_annotation ? $3 : $2, list))) next
+      split("", count); split("", is_open); split("", families)
+      for (i = 1; i <= total; i++) {
+        count[family(list[i])]++
+        if (list[i] ~ /\/0$/) is_open[family(list[i])] = 1
+      }
+      ports = $9 * (n = words($7, list))
+      for (i = 1; i <= n; i++) families[family(list[i])] = 1
+
+      n = words($5, list)
+      for (i = 1; i <= n; i++) {
+        split(list[i], ingress, "=")
+        if (!is_restricted(ip = ingress[1])) continue
+        if (has($6, ip)) report("the ranges also apply to its external IP " ip)
+        if (ingress[2] != "VIP") continue
+        if (is_annotation) report("the load-balancer-source-ranges annotation applies")
+        if (!count[family(ip)]) report("it has no " family(ip) " range, which denies all " family(ip) " clients")
+        if (has($7, ip)) report("the ranges also apply to its cluster IP " ip)
+        if (has(node_ips, ip)) report("the ranges also apply to the node IP " ip)
+        if (count[family(ip)] * ports > limit || total > limit) report("it may have too many ranges (docs/limits.md)")
+      }
+      if (words($8, list) && is_restricted(ip = list[1]) && has($6, ip) && !index(" " $5, " " ip "="))
+        report("its external IP " ip " is not served until the load balancer has it")
+    }'
+}
+
+# Prints kube-proxy-patch.yaml, adapted to keep kube-proxy's own node affinity and readiness probe.
+# The first time, it also saves in an annotation the patch that restores the container.
+_kube_proxy_patch() {
+  local affinity terms ports probe undo edits pod=/spec/template/spec
+  _read_kube_proxy || return
+  if [[ -z $undo ]]; then
+    # shellcheck disable=SC2016 # "$patch" is a directive for the API server
+    [[ -z $ports ]] || ports=${ports%]}',{"$patch":"replace"}]'
+    undo="name: kube-proxy, ports: ${ports:-null}"
+    [[ -n $probe ]] || undo+=', readinessProbe: null'
+  fi
+  edits="{op: add, path: /metadata/annotations, value: {onenth.dev/unpatch: '$undo'}}"
+  [[ -z $probe || $undo == *readinessProbe* ]] || edits+=", {op: remove, path: $pod/containers/0/readinessProbe}"
+
+  # A node has to match only one of the terms, so each needs the expression.
+  if [[ -n $terms ]]; then
+    terms=$(sed -e "s|{\"matchExpressions\":\[|&$_NOT_ONENTH,|g" \
+      -e "s|{\"matchFields\"|{\"matchExpressions\":[$_NOT_ONENTH],\"matchFields\"|g" <<<"$terms")
+    edits+=", {op: replace, path: $pod/affinity/nodeAffinity/$_REQUIRED/nodeSelectorTerms, value: $terms}"
+  fi
+  kubectl patch --local -f deploy/kube-proxy-patch.yaml --type json -p "[$edits]" -o json
+}
+
+# Prints the patch that undoes _kube_proxy_patch. Without the annotation, the container stays as is.
+_kube_proxy_unpatch() {
+  local affinity terms ports probe undo
+  _read_kube_proxy || return
+  if [[ -n $terms ]]; then
+    affinity="{nodeAffinity: {$_REQUIRED: {nodeSelectorTerms: $terms}}}"
+  elif [[ $affinity == *'"nodeAffinity":{"preferred'* ]]; then
+    affinity="{nodeAffinity: {$_REQUIRED: null}}"
+  elif [[ $affinity == *'"pod'*'Affinity":'* ]]; then
+    affinity='{nodeAffinity: null}'
+  else
+    affinity=null
+  fi
+  echo 'metadata: {annotations: {onenth.dev/unpatch: null}}'
+  echo "spec: {template: {spec: {affinity: $affinity, containers: [{${undo:-name: kube-proxy}}]}}}"
+}
+
+# Sets the caller's variables affinity, terms, ports, probe and undo, each to one line or to nothing.
+# "terms" has the required node affinity's terms as JSON, without onenth's expression.
+_read_kube_proxy() {
+  local fields field template='' ours=${_NOT_ONENTH/\[/.}
+  local pod=.spec.template.spec container='containers[?(@.name=="kube-proxy")]'
+  for field in "$pod.affinity" "$pod.affinity.nodeAffinity.$_REQUIRED.nodeSelectorTerms" \
+    "$pod.$container.ports" "$pod.$container.readinessProbe" '.metadata.annotations.onenth\.dev/unpatch'; do
+    template+="{$field}"'{"\n"}'
+  done
+  fields=$(_system_kubectl get daemonset kube-proxy -o "jsonpath=${template}end") || return
+  { read -r affinity && read -r terms && read -r ports && read -r probe && read -r undo; } <<<"$fields"
+  terms=$(sed -e "s|$ours,||g" -e "s|,$ours||g" -e "s|\"matchExpressions\":\[$ours],||g" \
+    -e "s|^\[{\"matchExpressions\":\[$ours]}]\$||" <<<"$terms")
 }
 
 # Makes the default explicit, so that only kube-proxy's nodes can be unlabeled.

@@ -17,7 +17,8 @@ def test_migrating_all_nodes_and_rolling_back_fails_no_connection(
 ) -> None:
     with observer.no_connection_fails():
         operator.check(Section.CHECK_MODE)
-        operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.MIGRATE_CANARY)
+        operator.follow(Section.INSTALL, Section.CLOSE_DEFAULTS)
+        operator.follow(Section.PATCH_KUBE_PROXY, Section.MIGRATE_CANARY)
         observer.check_step(onenth_nodes=cluster.nodes[:1])
 
         operator.follow(Section.ROLL_BACK_CANARY)

@@ -48,6 +48,8 @@ class Operator:
         # Drop the HELM_* environment variables, which could point Helm at another cluster.
         self._env = {key: value for key, value in env.items() if not key.startswith("HELM_")}
         self._env["MIGRATION_PAUSE"] = "3"  # enough for HAProxy
+        # kube-proxy has no counter of packets to 127.0.0.1 if the kernel lacks nfacct.
+        self._env["MIGRATION_ASSUME_LOCALHOST"] = "false"
 
     def shell(self, script: str) -> str:
         """Run a script and return its standard output. Raises CommandError if it fails."""

@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -18,10 +19,12 @@ import yaml
 from agent import __version__
 from agent.build import build_version
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
+from agent.proxy.state.limits import MAX_SOURCE_RANGES
 from tests.extended.deploy import kubeadm
 from tests.extended.deploy.simulated_nodes import (
     CONFIG_MAPS,
     DAEMONSETS,
+    NODES,
     PODS,
     SimulatedNodes,
     owner,
@@ -37,7 +40,7 @@ from tests.support.real_api_server import RealApiServer
 from tests.support.wait import DEADLINE, stays, until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from collections.abc import Set as AbstractSet
     from pathlib import Path
 
@@ -52,6 +55,8 @@ BOTH = "kube-proxy and onenth and stale rules"
 NEEDS_KUBELET = re.compile(r"kubectl (onenth|.*\b(exec|logs)) ")
 MAX_ATTEMPTS = 30
 SHOP_SERVICES = "/api/v1/namespaces/shop/services"
+EXTERNAL_IPS, LOCALHOST = "ONENTH_ALLOWED_EXTERNAL_IPS", "ONENTH_IPTABLES_LOCALHOST_NODEPORTS"
+PORT_FORWARD = ROOT / "tests/extended/deploy/port_forward.py"
 KUBEADM_CONFIG = {
     "apiVersion": "kubeadm.k8s.io/v1beta4",
     "kind": "ClusterConfiguration",
@@ -355,18 +360,306 @@ def test_the_upgrade_steps_open_external_ips_and_localhost(installed: Reader) ->
     )
 
 
+def test_the_upgrade_step_extracts_the_alerts_for_plain_prometheus(reader: Reader) -> None:
+    reader.follow(Section.EXTRACT_ALERTS)
+
+    extracted = yaml.safe_load((reader.directory / "onenth-rules.yaml").read_bytes())
+    shipped = yaml.safe_load((DEPLOY / "chart/files/prometheusrule.yaml").read_bytes())
+    assert extracted == shipped["spec"]
+
+
 def test_the_security_page_allows_several_external_ips(installed: Reader) -> None:
     installed.follow(Section.ALLOW_EXTERNAL_IPS)
 
     installed.expect_settings(ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.7,203.0.113.0/24")
 
 
-def test_a_migrated_cluster_can_close_external_ips_and_localhost(migrated: Reader) -> None:
-    migrated.follow(Section.CLOSE_DEFAULTS)
+# what is in use ---------------------------------------------------------------------------------
 
-    migrated.expect_settings(
-        ONENTH_ALLOWED_EXTERNAL_IPS="none", ONENTH_IPTABLES_LOCALHOST_NODEPORTS="false"
+
+def add_service(
+    reader: Reader, name: str, *, metadata: Object | None = None, ingress: Sequence[Object] = (),
+    **spec: object,
+) -> None:  # fmt: skip
+    """Add a Service to the namespace "shop". It's a load balancer if it has ``ingress``."""
+    spec = {"ports": [{"port": 80}], "type": "LoadBalancer" if ingress else "ClusterIP"} | spec
+    service = {"metadata": {"name": name, **(metadata or {})}, "spec": spec}
+    reader.nodes.send("POST", SHOP_SERVICES, service)
+    status = {"status": {"loadBalancer": {"ingress": ingress}}}
+    reader.nodes.send("PATCH", f"{SHOP_SERVICES}/{name}/status", status)
+
+
+def serve_counters(reader: Reader, *values: str) -> None:
+    """Stand in for the kubelets' port-forwards, to pods whose counters have these values in turn.
+
+    A pod with an empty value has no counter, and one with "down" can't be reached.
+    """
+    (reader.directory / "counters").write_text("\n".join(values), "utf-8")
+    kubectl = reader.directory / "bin/kubectl"
+    kubectl.parent.mkdir()
+    kubectl.write_text(
+        f"""#!/bin/sh
+        case "$*" in *port-forward*) exec {sys.executable} {PORT_FORWARD} "$@" ;; esac
+        exec {programs.require("kubectl")} "$@"
+        """,
+        "utf-8",
     )
+    kubectl.chmod(0o755)
+    reader.variables["PATH"] = f"{kubectl.parent}:{reader.variables['PATH']}"
+
+
+def chart_settings(reader: Reader) -> dict[str, object]:
+    values = yaml.safe_load(reader.run("helm get values onenth -n kube-system -o yaml")[1])
+    return dict(values.get("settings", {}))
+
+
+@pytest.fixture(name="closing")
+def _closing(shop: Reader) -> Reader:
+    """A reader with a node port and an external IP, who has just installed the chart."""
+    add_kube_proxy(shop.nodes)
+    shop.follow(Section.INSTALL)
+    shop.expect(KUBE_PROXY, KUBE_PROXY)
+    return shop
+
+
+def test_a_cluster_that_uses_neither_closes_external_ips_and_localhost(migrated: Reader) -> None:
+    migrated.persist(Section.CLOSE_DEFAULTS)
+
+    migrated.expect_settings(**{EXTERNAL_IPS: "none", LOCALHOST: "false"})
+
+
+def test_closing_prints_what_the_guide_shows(closing: Reader) -> None:
+    serve_counters(closing, "0", "0")
+    (command,) = closing.commands(Section.CLOSE_DEFAULTS)
+
+    assert closing.run(command)[1].splitlines() == Section.CLOSE_DEFAULTS.examples[0].output
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+def test_exactly_the_external_ips_that_kube_proxy_serves_are_allowed(
+    closing: Reader, shell: str
+) -> None:
+    closing.shell = shell
+    serve_counters(closing, "0", "0")
+    add_service(closing, "both", externalIPs=["2001:db8::7", "198.51.100.7"])
+    add_service(closing, "headless", externalIPs=["203.0.113.1"], clusterIP="None")
+    labels = {"service.kubernetes.io/service-proxy-name": "other"}
+    add_service(closing, "other", externalIPs=["203.0.113.2"], metadata={"labels": labels})
+
+    closing.follow(Section.CLOSE_DEFAULTS)
+
+    assert chart_settings(closing) == {EXTERNAL_IPS: "198.51.100.7,2001:db8::7", LOCALHOST: False}
+
+
+@pytest.mark.parametrize("counters", [("0", "1e+06"), ("down", "3")])
+def test_localhost_stays_open_if_any_node_has_counted_a_packet(
+    closing: Reader, counters: tuple[str, str]
+) -> None:
+    serve_counters(closing, *counters)
+
+    closing.follow(Section.CLOSE_DEFAULTS)
+
+    assert chart_settings(closing)[LOCALHOST] is True
+
+
+@pytest.mark.parametrize(("counter", "answer"), [("", True), ("down", False)])
+def test_a_counter_that_cannot_be_read_leaves_localhost_to_the_reader(
+    closing: Reader, counter: str, *, answer: bool
+) -> None:
+    serve_counters(closing, "0", counter)
+
+    assert "set MIGRATION_ASSUME_LOCALHOST" in closing.fail(Section.CLOSE_DEFAULTS)
+    assert chart_settings(closing) == {EXTERNAL_IPS: "198.51.100.7"}
+
+    closing.variables["MIGRATION_ASSUME_LOCALHOST"] = str(answer).lower()
+    closing.follow(Section.CLOSE_DEFAULTS)
+    assert chart_settings(closing)[LOCALHOST] is answer
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ("mode: ipvs", {EXTERNAL_IPS}),
+        ("mode: nftables", {EXTERNAL_IPS}),
+        ("iptables: {localhostNodePorts: false}", {EXTERNAL_IPS}),
+        ("metricsBindAddress: '[::]:9249'", {EXTERNAL_IPS, LOCALHOST}),
+    ],
+)
+def test_closing_follows_kube_proxys_configuration(
+    shop: Reader, fields: str, expected: set[str]
+) -> None:
+    add_kube_proxy(shop.nodes)
+    shop.nodes.send(
+        "PATCH", f"{CONFIG_MAPS}/{KUBE_PROXY}", {"data": kubeadm.kube_proxy_files(fields)}
+    )
+    shop.follow(Section.INSTALL)
+    shop.expect(KUBE_PROXY, KUBE_PROXY)
+    serve_counters(shop, "1", "1")
+    shop.variables["METRICS_PORT"] = "9249"
+
+    shop.follow(Section.CLOSE_DEFAULTS)
+
+    assert chart_settings(shop).keys() == expected
+
+
+def test_closing_allows_no_external_ip_that_kube_proxys_feature_gate_denies(shop: Reader) -> None:
+    add_kube_proxy(shop.nodes)
+    config = kubeadm.kube_proxy_files("mode: nftables")["config.conf"]
+    data = {"config.conf": f"{config}\nfeatureGates:\n  AllowServiceExternalIPs: false\n"}
+    shop.nodes.send("PATCH", f"{CONFIG_MAPS}/{KUBE_PROXY}", {"data": data})
+
+    shop.follow(Section.INSTALL, Section.CLOSE_DEFAULTS)
+
+    assert chart_settings(shop) == {}
+
+
+@pytest.mark.usefixtures("shop")
+def test_migrate_first_names_the_services_whose_source_ranges_get_stricter(
+    prepared: Reader,
+) -> None:
+    vip, vip6 = {"ip": "192.0.2.7"}, {"ip": "2001:db8::7"}
+    ranges: Object = {"loadBalancerSourceRanges": [" 10.0.0.0/8"]}
+    dual: Object = {"ipFamilyPolicy": "RequireDualStack", "ingress": [vip, vip6]}
+    legacy = {"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8,\n10.1.0.0/16"}
+    tags = "service.beta.kubernetes.io/azure-allowed-service-tags"
+    addresses = [{"type": "InternalIP", "address": "192.0.2.1"}]
+    prepared.nodes.send("PATCH", f"{NODES}/{OTHER}/status", {"status": {"addresses": addresses}})
+    many = [f"10.{i // 256}.{i % 256}.0/24" for i in range(2501)]
+    two_ports = [{"name": "a", "port": 1}, {"name": "b", "port": 2}]
+    stricter: dict[str, Object] = {
+        "annotation": {"metadata": {"annotations": legacy}},
+        "blank-tags": {"metadata": {"annotations": legacy | {tags: " ,\n"}}},
+        "one-family": dual | {"loadBalancerSourceRanges": ["0.0.0.0/0"]},
+        "external": ranges | {"externalIPs": [vip["ip"]], "ingress": [vip | {"ipMode": "Proxy"}]},
+        "requested": ranges | {"externalIPs": ["192.0.2.8"], "loadBalancerIP": "192.0.2.8"},
+        "node-ip": ranges | {"ingress": [{"ip": "192.0.2.1"}]},
+        "cluster-ip": ranges | {"clusterIP": "10.96.0.77", "ingress": [{"ip": "10.96.0.77"}]},
+        "many": {"loadBalancerSourceRanges": many, "ports": two_ports},
+    }
+    same: dict[str, Object] = {
+        "field": ranges | {"metadata": {"annotations": legacy}, "externalIPs": ["192.0.2.70"]},
+        "azure": {"metadata": {"annotations": legacy | {tags: "AzureCloud"}}},
+        "hostname": {"metadata": {"annotations": legacy}, "ingress": [{"hostname": "lb.example"}]},
+        "proxy": {"metadata": {"annotations": legacy}, "ingress": [vip | {"ipMode": "Proxy"}]},
+        "two-families": dual | {"loadBalancerSourceRanges": ["10.0.0.0/8", "fd00::/8"]},
+        "unserved-family": ranges | {"ingress": [vip, vip6]},
+        "open": {"loadBalancerSourceRanges": ["0.0.0.0/0"], "externalIPs": [vip["ip"]]},
+        "unrestricted": {"externalIPs": [vip["ip"]]},
+    }
+    for name, fields in (stricter | same).items():
+        add_service(prepared, name, **{"ingress": [vip], **fields})
+    assert len(prepared.nodes.send("GET", SHOP_SERVICES)["items"]) == len(stricter | same) + 2
+
+    for prepared.shell in ("bash", "zsh"):
+        status, output = prepared.run(next(prepared.commands(Section.MIGRATE_CANARY)))
+
+        before_switching = output.partition(CANARY)[0]
+        assert (status, set(re.findall(r"shop/(\S+):", before_switching))) == (0, set(stricter))
+
+
+def test_migrate_knows_the_limit_on_source_ranges() -> None:
+    script = (DEPLOY / "migration.sh").read_text("utf-8")
+
+    (limit,) = re.findall(r"_MAX_SOURCE_RANGES=(\d+)", script)
+
+    assert int(limit) <= MAX_SOURCE_RANGES
+
+
+# kube-proxy's own probe and affinity ------------------------------------------------------------
+
+
+def kube_proxy_pod(reader: Reader) -> Object:
+    pod: Object = reader.nodes.send("GET", f"{DAEMONSETS}/{KUBE_PROXY}")["spec"]["template"]["spec"]
+    return pod
+
+
+def customize_kube_proxy(reader: Reader, container: Object, affinity: Object | None) -> None:
+    add_kube_proxy(reader.nodes)
+    containers = [{"name": KUBE_PROXY, "image": KUBE_PROXY, **container}]
+    patch = {"spec": {"template": {"spec": {"containers": containers, "affinity": affinity}}}}
+    reader.nodes.send("PATCH", f"{DAEMONSETS}/{KUBE_PROXY}", patch)
+
+
+def call(reader: Reader, functions: str) -> None:
+    assert reader.run(f"source deploy/migration.sh && {functions}")[0] == 0
+
+
+POOL = {"key": "pool", "operator": "In", "values": ["blue"]}
+OWN_TERMS = [
+    {"matchExpressions": [POOL]},
+    {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [CANARY]}]},
+    {},
+]
+REQUIRED = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": OWN_TERMS}}
+PREFERRED = {
+    "preferredDuringSchedulingIgnoredDuringExecution": [
+        {"weight": 1, "preference": {"matchExpressions": [POOL]}}
+    ]
+}
+POD_AFFINITY = {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "zone"}]}
+
+
+@pytest.mark.parametrize(
+    ("shell", "probe", "affinity"),
+    [
+        ("bash", None, None),
+        ("bash", {"httpGet": {"port": "health"}}, {"nodeAffinity": REQUIRED}),
+        (
+            "zsh",
+            {"exec": {"command": ["sh", "-c", "'a'\n"]}},
+            {"nodeAffinity": REQUIRED | PREFERRED},
+        ),
+        ("bash", {"grpc": {"port": 1}}, {"nodeAffinity": PREFERRED}),
+        ("zsh", {"tcpSocket": {"port": 1}}, {"podAntiAffinity": POD_AFFINITY}),
+    ],
+    ids=["none", "httpGet", "exec", "grpc", "tcpSocket"],
+)
+def test_patching_twice_keeps_kube_proxys_probe_and_unpatching_restores_its_pod(
+    reader: Reader, shell: str, probe: Object | None, affinity: Object | None
+) -> None:
+    reader.shell = shell
+    ports = [{"name": "health", "containerPort": 10256}, {"containerPort": 1, "hostPort": 1}]
+    container = {"readinessProbe": probe, "ports": ports} if probe else {}
+    customize_kube_proxy(reader, container, affinity)
+    original = kube_proxy_pod(reader)
+    reader.follow(Section.INSTALL)
+
+    call(reader, "patch_kube_proxy")
+    patched = kube_proxy_pod(reader)
+    call(reader, "patch_kube_proxy")
+
+    assert kube_proxy_pod(reader) == patched
+    (before,), (after,) = original["containers"], patched["containers"]
+    assert after["readinessProbe"] == before.get("readinessProbe", after["readinessProbe"])
+    assert 10256 in [port.get("hostPort") for port in after["ports"]]
+    call(reader, "unpatch_kube_proxy && unpatch_kube_proxy")
+    assert kube_proxy_pod(reader) == original
+
+
+def test_each_term_of_kube_proxys_affinity_applies_except_on_onenths_nodes(reader: Reader) -> None:
+    customize_kube_proxy(reader, {}, {"nodeAffinity": REQUIRED})
+    reader.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY)
+    reader.expect(KUBE_PROXY, "nothing")
+    reader.expect_on_new_node(KUBE_PROXY, LINUX | {"pool": "blue"})
+
+    call(reader, f"migrate {CANARY} new")
+
+    assert reader.nodes.proxies() == {CANARY: ONENTH, OTHER: "nothing", "new": ONENTH}
+
+
+def test_a_kube_proxy_that_the_first_release_patched_can_be_unpatched(reader: Reader) -> None:
+    add_kube_proxy(reader.nodes)
+    reader.follow(Section.INSTALL)
+    current = reader.directory
+    reader.directory = check_out("d592bfe1", current)
+    call(reader, "patch_kube_proxy && unpatch_kube_proxy")
+    expected = kube_proxy_pod(reader)
+    call(reader, "patch_kube_proxy")
+    reader.directory = current
+
+    call(reader, "unpatch_kube_proxy")
+
+    assert kube_proxy_pod(reader) == expected
 
 
 # failing commands -------------------------------------------------------------------------------
@@ -897,19 +1190,6 @@ def test_unsupported_nodes_are_not_labeled(parked: Reader) -> None:
 
     labeled = {name for name, label in parked.nodes.labels().items() if label}
     assert labeled == {CANARY, OTHER, *SUPPORTED}
-
-
-def test_the_patch_keeps_kube_proxy_off_windows_nodes_without_a_node_selector(
-    prepared: Reader,
-) -> None:
-    """EKS selects Linux with a node affinity, which the patch replaces."""
-    patch = {"spec": {"template": {"spec": {"nodeSelector": None}}}}
-    prepared.nodes.send("PATCH", f"{DAEMONSETS}/{KUBE_PROXY}", patch)
-
-    prepared.nodes.add("windows", UNSUPPORTED["windows"])
-    prepared.expect_on_new_node(KUBE_PROXY)
-
-    assert prepared.nodes.pods("windows") == []
 
 
 def test_an_older_kubeadm_configuration_is_left_alone(prepared: Reader) -> None:
