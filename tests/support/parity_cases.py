@@ -205,14 +205,19 @@ def without_additions(tables: AnyTables) -> AnyTables:
 
 
 def _without_nat_ends(tables: AnyTables) -> AnyTables:
-    """Remove the verdicts that keep other nat rules from translating a denied client's packets."""
+    """Remove the rules that leave only allowed clients' packets to other programs' nat rules."""
+    chains = tables.get("nat", {})
+    jumps = (rule for rules in chains.values() for rule in rules if " has no endpoints" in rule)
+    added = {rule.rpartition(" ")[2] for rule in jumps}
     nat = {
         chain: [
             rule.removesuffix(" -j ACCEPT") if chain.startswith("KUBE-FW-") else rule
             for rule in rules
-            if "no other DNAT at the loadbalancer IP" not in rule
+            if " has no endpoints" not in rule
+            and not (chain.startswith("KUBE-FW-") and rule.endswith(" -j RETURN"))
         ]
-        for chain, rules in tables.get("nat", {}).items()
+        for chain, rules in chains.items()
+        if chain not in added
     }
     return {**tables, "nat": nat} if nat else tables
 

@@ -67,6 +67,11 @@ class _Rule(NamedTuple):
     line: str  # as in "-A CHAIN ... -j TARGET"
     target: str
 
+    @property
+    def has_endpoints(self) -> bool:
+        """Return False for a nat dispatch rule that is only there to enforce source ranges."""
+        return ' has no endpoints" ' not in self.line and self.target != "ACCEPT"
+
 
 class _Dispatch(NamedTuple):
     service: str
@@ -197,9 +202,10 @@ class IptablesReader:
         for table, root in (("nat", SERVICES), ("filter", SERVICES), ("filter", EXTERNAL_SERVICES)):
             for service, key, rule in self._table(family, table).dispatch_rules(root):
                 is_external = root == EXTERNAL_SERVICES or rule.target.startswith((EXT, FW))
-                is_blocked = table == "filter"
+                is_blocked = table == "filter" or not rule.has_endpoints
                 each = ProgrammedDestination(service, *key, is_external, is_blocked=is_blocked)
-                found.setdefault(key, (each, rule.target))
+                if rule.target != "ACCEPT":  # a closed port isn't served
+                    found.setdefault(key, (each, rule.target))
         selected = [(each, chain) for each, chain in found.values() if not select or select(each)]
 
         is_many = self._tool.backend is Backend.NFT and len(selected) > _MAX_LISTED_DESTINATIONS
@@ -248,7 +254,8 @@ class IptablesReader:
 
     def services(self, family: Family) -> dict[SocketAddress, str]:
         """Map each destination that has endpoints to its Service port."""
-        rules = list(self._table(family, "nat").dispatch_rules(SERVICES))
+        dispatch = self._table(family, "nat").dispatch_rules(SERVICES)
+        rules = [each for each in dispatch if each.rule.has_endpoints]
         return {each.destination: each.service for each in reversed(rules)}  # the first one wins
 
     def forget(self) -> None:

@@ -257,14 +257,15 @@ class _PortCompiler:
             else:
                 self._reject_or_drop(port.cluster_ip)
         for address in (*port.external_ips, *port.load_balancer_ips):
-            if address != port.cluster_ip:
+            if address != port.cluster_ip and not port.is_closed:
                 self._add_external(address)
         if port.node_port:
             self._add_external("")
-        if port.load_balancer_ips and port.source_ranges:
+        if port.is_restricted:
+            verdict = "drop" if port.is_closed else f"goto {_source_ranges_chain(port)}"
             keys = map(self._key, port.load_balancer_ips)
             restricted = content.elements.setdefault(chains.RESTRICTED, {})
-            restricted |= dict.fromkeys(keys, f"goto {_source_ranges_chain(port)}")
+            restricted |= dict.fromkeys(keys, verdict)
 
         for endpoint in self.selection.reachable:
             if endpoint.local:

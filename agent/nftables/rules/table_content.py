@@ -81,9 +81,10 @@ class DesiredTable:
 
     Attributes:
         node: The node configuration that the rules are compiled for.
-        services: The content of each Service that has ports in this family and isn't quarantined,
-            in the order in which they were last compiled.
-        quarantined: The Services whose rules the kernel rejected. They compile to nothing.
+        services: The content of each Service that has ports in this family, in the order in which
+            they were last compiled.
+        quarantined: Services whose rules the kernel rejected. Their restricted ports are closed.
+        unprotected: Those of them that compile to nothing, because even that was rejected.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
         no_local_internal: The number of Service ports whose internal traffic is dropped because the
             traffic policy is Local and only other nodes have endpoints.
@@ -94,6 +95,7 @@ class DesiredTable:
         self.node = node
         self.services: dict[Key, ServiceContent] = {}
         self.quarantined: AbstractSet[Key] = set()
+        self.unprotected: AbstractSet[Key] = set()
         self.total_endpoints = 0
         self.no_local_internal = self.no_local_external = 0
         self._map_sizes = Counter[str]()  # how many elements the Services have in each set or map
@@ -139,11 +141,13 @@ class DesiredTable:
         if total:
             self._endpoints[key] = total
 
+        if key in self.quarantined:
+            by_port = [(port.closed(), ()) for port, _ in by_port if port.is_restricted]
         before = self.services.pop(key, None)
         selected = [
             (port, select(port, port_endpoints, self.node.name, self.node.zone))
             for port, port_endpoints in by_port
-            if key not in self.quarantined
+            if key not in self.unprotected
         ]
         map_numbers = self._map_numbers.assign(str(key), numbered_map_ports(selected))
         content = None

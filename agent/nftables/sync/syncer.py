@@ -50,6 +50,7 @@ class NftablesSyncer(FamilySyncer):
         super().__init__(clock, TransactionWriter())
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
+        rules.unprotected = self.quarantine.unprotected
         self._kernel = kernel
         self._keeps_marker = keeps_marker
         self._measure = measure

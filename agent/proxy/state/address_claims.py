@@ -121,7 +121,8 @@ def _targets(port: ServicePort) -> Iterator[tuple[ClaimedAddress, Rank]]:
             ClaimedAddress(_node_placeholder(port.cluster_ip), port.protocol, port.node_port),
             Rank.ASSIGNED,
         )
-    yield ClaimedAddress(port.cluster_ip, port.protocol, port.port), Rank.CLUSTER_IP
+    if port.cluster_ip:
+        yield ClaimedAddress(port.cluster_ip, port.protocol, port.port), Rank.CLUSTER_IP
     for ip in port.external_ips:
         yield ClaimedAddress(ip, port.protocol, port.port), Rank.EXTERNAL_IP
     for ip in port.load_balancer_ips:

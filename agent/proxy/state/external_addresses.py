@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.proxy.cluster.objects import ANNOTATION_AZURE_TAGS, ANNOTATION_SOURCE_RANGES
-from agent.proxy.state.limits import MAX_ADDRESSES, MAX_PORTS, MAX_SOURCE_RANGES
+from agent.proxy.state.limits import (
+    MAX_ADDRESSES,
+    MAX_FAMILY_SOURCE_RANGES,
+    MAX_PORTS,
+    MAX_SOURCE_RANGES,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -106,11 +111,13 @@ Message = str | Refusal
 
 
 class FamilyAddresses(NamedTuple):
-    """The fields of the same names in a ``ServicePort``."""
+    """The fields of the same names in a ``ServicePort``, and ``restricted_ips``."""
 
     external_ips: tuple[str, ...]
     load_balancer_ips: tuple[str, ...]
-    source_ranges: tuple[str, ...]
+    source_ranges: tuple[str, ...] = ()
+    #: The load balancer IPs to which source ranges apply, including those over the size limit.
+    restricted_ips: Sequence[str] = ()
 
 
 def is_allowed(ip: str, allowlist: Allowlist) -> bool:
@@ -192,13 +199,14 @@ class AddressReader:
         vips = self._vips.get(family, [])
         ranges = self._ranges.get(family, [])
         if not self._has_ranges or any(prefix_length(cidr) == 0 for cidr in ranges):
-            return FamilyAddresses(external, self._usable_ips(vips, LOAD_BALANCER_IP), ())
+            return FamilyAddresses(external, self._usable_ips(vips, LOAD_BALANCER_IP))
 
         # An external IP's rule accepts every client. So if the IP is also a load balancer IP,
         # whatever its ipMode, it is only served as that.
         shared = self._also_in_ingress(external)
         external = tuple(ip for ip in external if ip not in shared)
-        served = self._usable_ips(list(dict.fromkeys((*vips, *shared))), LOAD_BALANCER_IP)
+        restricted = self._allowed_ips(list(dict.fromkeys((*vips, *shared))), LOAD_BALANCER_IP)
+        served = self._apply_limit(restricted, MAX_ADDRESSES, f"{LOAD_BALANCER_IP}s")
         self.denied += (
             f"external IP {ip} is also its load balancer IP, so clients outside"
             f" {self._ranges_origin} are denied there"
@@ -222,7 +230,8 @@ class AddressReader:
             self.denied.append(Unserved("external IPs", text))
             external = ()
 
-        usable = self._apply_limit(ranges, MAX_SOURCE_RANGES, "source ranges")
+        limit = min(MAX_SOURCE_RANGES, MAX_FAMILY_SOURCE_RANGES * self._total_ports)
+        usable = self._apply_limit(ranges, limit, "source ranges")
         if served and not usable:
             self.denied.append(ClosedFamily(family, self._ranges_origin))
         elif served and len(usable) < len(ranges):
@@ -230,7 +239,7 @@ class AddressReader:
                 f"its load balancer denies the clients in {ranges[len(usable)]} and all later"
                 f" {family.value} source ranges, because there are too many"
             )
-        return FamilyAddresses(external, served, usable or NO_CLIENTS[family])
+        return FamilyAddresses(external, served, usable or NO_CLIENTS[family], restricted)
 
     def _also_in_ingress(self, ips: Sequence[str]) -> dict[str, None]:
         """Return those of ``ips`` that are load balancer IPs of any ``ipMode``, in order."""
@@ -265,6 +274,9 @@ class AddressReader:
 
     def _usable_ips(self, ips: list[str], what: str) -> tuple[str, ...]:
         """Drop and report the IPs that aren't allowed, and then those over the size limit."""
+        return self._apply_limit(self._allowed_ips(ips, what), MAX_ADDRESSES, f"{what}s")
+
+    def _allowed_ips(self, ips: list[str], what: str) -> list[str]:
         allowed = []
         for ip in ips:
             if is_loopback(ip):  # no refusal: "minikube tunnel" serves it on the user's machine
@@ -273,4 +285,4 @@ class AddressReader:
                 allowed.append(ip)
             else:
                 self.not_allowed.append(IgnoredAddress.not_allowed(what, ip))
-        return self._apply_limit(allowed, MAX_ADDRESSES, f"{what}s")
+        return allowed

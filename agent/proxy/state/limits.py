@@ -10,10 +10,14 @@ Keep the numbers in sync with docs/limits.md.
 #: Limit on a Service's ports. Each port of a dual-stack Service counts twice.
 MAX_PORTS = 5000
 #: Limit on external IPs * ports, and separately on load balancer IPs * ports. Only this many
-#: entries of either list are parsed, counting invalid ones.
+#: entries of either list are parsed, counting invalid ones. If the Service has source ranges, as
+#: many pairs of a load balancer IP and a port again are closed, out of those that aren't served.
 MAX_ADDRESSES = 10_000
 #: Limit on ``loadBalancerSourceRanges`` * ports, and on the entries that are parsed.
 MAX_SOURCE_RANGES = 50_000
+#: Limit on the source ranges of each IP family. They are all in one chain, and iptables-nft's time
+#: to read a chain grows with the square of its length. Syncs wait while an audit does that.
+MAX_FAMILY_SOURCE_RANGES = 20_000
 #: Limit on endpoints * ports. Each pair needs a chain, and iptables-nft takes 2 s to load 10,000
 #: chains but 30 s for 20,000. An iptables-restore timeout would affect all Services.
 MAX_SERVICE_ENDPOINTS = 10_000

@@ -94,6 +94,27 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     #: Whether the kubelet or the agent has this port on the node's IPs. The rules for external IPs
     #: and load balancer IPs then skip local addresses, which the agent may not have noticed yet.
     spares_node: bool = False
+    #: Whether the port can't be served, and only drops all traffic to its load balancer IPs.
+    #: Without that, a host port or a process at such an IP would be open to the denied clients.
+    is_closed: bool = False
+
+    def closed(self) -> ServicePort:
+        """Return the port without anything but its load balancer IPs, which deny every client."""
+        return ServicePort(
+            self.service,
+            self.port_name,
+            self.protocol,
+            cluster_ip="",
+            port=self.port,
+            load_balancer_ips=self.load_balancer_ips,
+            spares_node=self.spares_node,
+            is_closed=True,
+        )
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the port has load balancer IPs that not every client may use."""
+        return bool(self.load_balancer_ips and (self.source_ranges or self.is_closed))
 
     @property
     def name(self) -> str:

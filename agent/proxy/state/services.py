@@ -23,17 +23,18 @@ from agent.proxy.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, ch
 from agent.proxy.state.external_addresses import (
     AddressReader,
     Allowlist,
+    FamilyAddresses,
     Message,
     Refusal,
     Unserved,
     ingress_of,
 )
-from agent.proxy.state.limits import MAX_PORTS
+from agent.proxy.state.limits import MAX_ADDRESSES, MAX_PORTS
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, ServicePort
 from agent.text import truncate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from agent.proxy.cluster.objects import Service, ServicePortSpec, ServiceSpec, SlicePort
 
@@ -246,8 +247,9 @@ class _ServiceReader:
         )
 
     def ports(self, family: Family) -> tuple[ServicePort, ...]:
-        """Return the valid ports for an IP family, which must be in ``cluster_ips``."""
-        base = self._base(family)
+        """Return the valid ports for an IP family in ``cluster_ips``, and then any closed ones."""
+        addresses = self.addresses.in_family(family)
+        base = self._base(family, addresses)
         ports: dict[tuple[str, str], ServicePort] = {}
         for spec in self._ports:
             if port := read_port(spec, self.invalid.append):
@@ -263,12 +265,28 @@ class _ServiceReader:
                     port=number,
                     node_port=self._optional_port(spec.node_port, "node port"),
                 )
-        return tuple(ports.values())
+        served = {(port.protocol, port.port) for port in ports.values()}
+        return (*ports.values(), *self._closed_ports(base, addresses.restricted_ips, served))
 
-    def _base(self, family: Family) -> ServicePort:
+    def _closed_ports(
+        self, base: ServicePort, ips: Sequence[str], served: Collection[tuple[str, int]]
+    ) -> Iterator[ServicePort]:
+        """Close the ports at restricted ``ips`` that a size limit has cut off, up to a limit."""
+        room = MAX_ADDRESSES // len(self.cluster_ips)
+        specs = (self._service.spec.ports or [])[: len(self._ports) + room] if ips else ()
+        valid = filter(None, (read_port(spec, lambda _: None) for spec in specs))
+        for protocol, number in dict.fromkeys(port[1:] for port in valid):
+            first = len(base.load_balancer_ips) if (protocol, number) in served else 0
+            if cut_off := tuple(ips[first : first + room]):
+                room -= len(cut_off)
+                name = f"{number}:closed"  # no real port can have this name
+                yield msgspec.structs.replace(
+                    base, port_name=name, protocol=protocol, port=number, load_balancer_ips=cut_off
+                ).closed()
+
+    def _base(self, family: Family, addresses: FamilyAddresses) -> ServicePort:
         """Return a template with the fields that all of the Service's ports share in a family."""
         spec = self._service.spec
-        addresses = self.addresses.in_family(family)
         is_local = spec.external_traffic_policy == "Local"
         is_external = spec.type in {"LoadBalancer", "NodePort"} or bool(spec.external_ips)
         health_check_port = 0

@@ -82,8 +82,8 @@ class ServiceRecord:
         self.ejection = ejection
 
     def service_ports(self, family: Family) -> tuple[ServicePort, ...]:
-        """Return the ports to program in an IP family, or an empty tuple if there are none."""
-        return self.ports.get(family, ())
+        """Return the ports to serve in an IP family, or an empty tuple if there are none."""
+        return tuple(port for port in self.ports.get(family, ()) if not port.is_closed)
 
     def endpoints(self, family: Family) -> Endpoints:
         """Map each ``(port name, protocol)`` to its endpoints, marking ejected ones not ready."""
@@ -96,8 +96,8 @@ class ServiceRecord:
         return endpoints
 
     def ports_with_endpoints(self, family: Family) -> list[tuple[ServicePort, Sequence[Endpoint]]]:
-        """Pair each Service port with its endpoints, marking ejected ones not ready."""
-        endpoints, ports = self.endpoints(family), self.service_ports(family)
+        """Pair each port, even a closed one, with its endpoints, marking ejected ones not ready."""
+        endpoints, ports = self.endpoints(family), self.ports.get(family, ())
         return [(port, endpoints.get((port.port_name, port.protocol), ())) for port in ports]
 
     def listed_endpoints(self, family: Family) -> Endpoints:
@@ -372,7 +372,7 @@ class Store:
                 record.ports[family], lost = self._claims.served(declared)
                 conflicts += lost
 
-            changed = {f for f in Family if before.get(f, ()) != record.service_ports(f)}
+            changed = {f for f in Family if before.get(f, ()) != record.ports.get(f, ())}
             self._stamp(record, changed)
             families |= changed
 

@@ -144,7 +144,8 @@ class FamilySyncer(ABC):
 
     def _quarantine_culprits(self, store: Store, error: RestoreError) -> bool:
         """Quarantine the Services that made a write fail, and return whether there were any."""
-        suspects = sorted(self.writer.take_suspects() - self.quarantine.entries.keys())
+        without_rules = self.quarantine.entries.keys() - self.statistics().services
+        suspects = sorted(self.writer.take_suspects() - without_rules)
         if not suspects:
             return False
 
@@ -162,7 +163,10 @@ class FamilySyncer(ABC):
             del culprits[key]
 
         for key, why in culprits.items():
-            self.quarantine.add(key, str(why))
+            if key in self.quarantine.entries:
+                self.quarantine.leave_unprotected(key)
+            else:
+                self.quarantine.add(key, str(why))
         self._leave_out(store, culprits)
         return bool(culprits)
 
@@ -242,7 +246,7 @@ class FamilySyncer(ABC):
         """Have the next partial sync revert ``drift``, or return False if it takes a full one."""
 
     def _leave_out(self, store: Store, quarantined: Iterable[Key]) -> None:
-        """Drop these Services' rules. ``store`` may have changed during a pause in the sync."""
+        """Stop serving these Services. ``store`` may have changed during a pause in the sync."""
         self._compile(store, filter(None, map(store.get, quarantined)))
 
     def _already_written(self, _services: Collection[Key], /) -> Collection[Key]:

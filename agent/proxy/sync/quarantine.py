@@ -1,7 +1,8 @@
 """Isolate Services whose rules the kernel rejects, so that they can't block other Services.
 
 One bad rule fails a whole transaction. ``rejected_items`` finds the Services responsible by
-bisection. They are then *quarantined*: left without rules until they change or a backoff expires.
+bisection. They are then *quarantined*: not served until they change or a backoff expires. Their
+only rules close the load balancer IPs that have source ranges.
 """
 
 import math
@@ -43,6 +44,8 @@ class Quarantine:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.entries: dict[Key, QuarantineEntry] = {}
+        #: The entries without any rules, because even those that close their ports were rejected.
+        self.unprotected: set[Key] = set()
         self._clock = clock
         #: Rejection counts outlive the entries, so that the backoff grows if a retry fails.
         self._rejections: dict[Key, int] = {}
@@ -51,6 +54,12 @@ class Quarantine:
         """Quarantine a Service. The backoff grows with each rejection until the Service changes."""
         rejections = self._rejections[key] = self._rejections.get(key, 0) + 1
         self.entries[key] = QuarantineEntry(reason=reason, rejections=rejections, until=math.inf)
+
+    def leave_unprotected(self, key: Key) -> None:
+        """Record that the rules that close a quarantined Service's ports were rejected too."""
+        self.unprotected.add(key)
+        reason = f"its source ranges aren't enforced either; {self.entries[key].reason}"
+        self.entries[key] = msgspec.structs.replace(self.entries[key], reason=reason)
 
     def start_backoffs(self) -> dict[Key, QuarantineEntry]:
         """Start the backoff of the entries that were added since the last call, and return them.
@@ -78,6 +87,7 @@ class Quarantine:
         due = {key for key, entry in self.entries.items() if key in changed or entry.until <= now}
         for key in due:
             del self.entries[key]
+        self.unprotected -= due
         return due
 
     def next_due(self) -> float:

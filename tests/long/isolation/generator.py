@@ -96,6 +96,9 @@ def random_shape(seed: int, *, scale: float = 1.0, max_rules: int = 60_000) -> S
         return rng.choice([0, up_to(limit)])
 
     ports = up_to(limits.MAX_PORTS)
+    max_ranges = min(
+        limits.MAX_SOURCE_RANGES / ports, limits.MAX_FAMILY_SOURCE_RANGES * len(families)
+    )
     balancer_ips = none_or_up_to(limits.MAX_ADDRESSES / ports)
     shape = Shape(
         families=families,
@@ -104,7 +107,7 @@ def random_shape(seed: int, *, scale: float = 1.0, max_rules: int = 60_000) -> S
         has_node_ports=rng.random() < 1 / 2 and ports < len(_NODE_PORTS),
         external_ips=none_or_up_to(limits.MAX_ADDRESSES / ports),
         balancer_ips=balancer_ips,
-        source_ranges=none_or_up_to(limits.MAX_SOURCE_RANGES / ports) if balancer_ips else 0,
+        source_ranges=none_or_up_to(max_ranges) if balancer_ips else 0,
         numbering=rng.choice(["consecutive", "random", "spread"]),
         distribution=rng.choice(["even", "even", "staircase", "single"]),
         local_share=rng.choice([0, 0.1, 0.5, 1]),

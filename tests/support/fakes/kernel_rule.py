@@ -309,7 +309,12 @@ _MODULES: dict[str, dict[str, Check]] = {
     **{protocol: {"--dport": _port} for protocol in PROTOCOLS},
     "addrtype": {"--src-type": _one_of("LOCAL"), "--dst-type": _one_of("LOCAL")},
     "mark": {"--mark": _mark},
-    "conntrack": {"--ctstate": _states, "--ctorigdst": _any, "--ctdir": _one_of("ORIGINAL")},
+    "conntrack": {
+        "--ctstate": _states,
+        "--ctorigdst": _any,
+        "--ctdir": _one_of("ORIGINAL"),
+        "--ctstatus": _one_of("CONFIRMED"),
+    },
     "recent": {
         "--name": _any,
         "--set": None,

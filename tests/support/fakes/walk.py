@@ -158,6 +158,6 @@ def _holds(name: str, value: str, packet: Packet) -> bool:  # noqa: PLR0911  one
             return "NEW" in value.split(",")
         case "--ctorigdst":
             return ipaddress.ip_address(packet.destination) in ipaddress.ip_network(value)
-        case "--rcheck":
+        case "--rcheck" | "--ctstatus":
             return False
     return True

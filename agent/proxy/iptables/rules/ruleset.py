@@ -54,7 +54,8 @@ class RuleSet:
     Attributes:
         round_robins: The rules of each nat chain that uses round robin, by chain name.
         pending: The Services whose rules have changed since the caller last cleared this set.
-        quarantined: Services whose rules the kernel rejected. They are left out of the rule set.
+        quarantined: Services whose rules the kernel rejected. Their restricted ports are closed.
+        unprotected: Those of them that have no rules at all, because even that was rejected.
         has_set: Says whether the rules may use the IP set with a given name.
         comments: Whether per-endpoint rules currently include comments.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
@@ -71,6 +72,7 @@ class RuleSet:
         self.round_robins: dict[str, tuple[str, ...]] = {}
         self.pending: set[Key] = set()
         self.quarantined: AbstractSet[Key] = set()
+        self.unprotected: AbstractSet[Key] = set()
         self.has_set: Callable[[str], bool] = no_sets
         self.comments = True
         self.total_endpoints = 0
@@ -97,7 +99,7 @@ class RuleSet:
         comments = self.total_endpoints <= LARGE_CLUSTER_ENDPOINTS
         if comments == self.comments:
             for key, ports in changed.items():
-                self._compile(key, ports)
+                self.compile(key, ports)
         else:
             self.comments = comments
             self.recompile(everything, self.node)
@@ -123,7 +125,7 @@ class RuleSet:
         self.node = node
         self._static = _static_rules(node)
         for record in everything:
-            self._compile(record.key, record.ports_with_endpoints(node.family))
+            self.compile(record.key, record.ports_with_endpoints(node.family))
 
     def _update_endpoint_count(self, key: Key, ports: _PortsWithEndpoints) -> None:
         """Update a Service's contribution to ``total_endpoints``, even if it is quarantined."""
@@ -132,9 +134,12 @@ class RuleSet:
         if total:
             self._endpoint_counts[key] = total
 
-    def _compile(self, key: Key, ports: _PortsWithEndpoints) -> None:
+    def compile(self, key: Key, ports: _PortsWithEndpoints) -> None:
+        """Replace a Service's rules, without counting its endpoints again."""
+        if key in self.quarantined:
+            ports = [(port.closed(), ()) for port, _ in ports if port.is_restricted]
         compiled: ServiceChains = {}
-        if key not in self.quarantined:
+        if key not in self.unprotected:
             for port, endpoints in ports:
                 selection = select(port, endpoints, self.node.name, self.node.zone)
                 owner = (key, port.port_name, port.protocol)

@@ -29,7 +29,11 @@ import msgspec
 
 from agent.addresses import SocketAddress, contains
 from agent.proxy.iptables.rules import chain_names
-from agent.proxy.iptables.rules.base_chains import NOT_LOOPBACK, needs_localnet_guard
+from agent.proxy.iptables.rules.base_chains import (
+    NOT_LOOPBACK,
+    masquerade_mark,
+    needs_localnet_guard,
+)
 from agent.proxy.iptables.rules.chain_names import MARK_MASQ
 from agent.proxy.iptables.syntax.rule import comment, protocol_match, rule
 from agent.proxy.state.model import (
@@ -147,14 +151,18 @@ class _Compiler:
         self.has_internal_endpoints = usable and (bool(selection.local) or not port.internal_local)
         self.has_external_endpoints = usable and (bool(selection.local) or not port.external_local)
         self.internal_chain = self.svl if port.internal_local else self.svc
-        self.restricted = usable and bool(port.load_balancer_ips and port.source_ranges)
+        self.restricted = port.is_restricted and not port.is_closed  # whether it has an FW chain
+        #: The restricted ``ip:port`` pairs. A DNAT to an endpoint at one of them changes nothing.
+        self.untranslated = {
+            Endpoint(ip, port.port).address for ip in port.load_balancer_ips if self.restricted
+        }
         self.protocol = protocol_match(port.protocol)
         self.dispatch: list[DispatchRule] = []
         self.round_robins: list[str] = []
 
     def run(self) -> CompiledServicePort:
         usable = self.selection.usable
-        own = self._own_chains() if usable else {}
+        own = self._own_chains()
         self._add_dispatch_rules()
         return CompiledServicePort(
             chains=(*own.items(), *map(self._endpoint_chain, self.selection.reachable)),
@@ -169,7 +177,7 @@ class _Compiler:
 
     def _add_dispatch_rules(self) -> None:
         port = self.port
-        if self.restricted and port.cluster_ip in port.load_balancer_ips:
+        if self.restricted and self.selection.usable and port.cluster_ip in port.load_balancer_ips:
             pass  # a cluster IP rule would come first, and let every client in
         elif port.cluster_ip and self.has_internal_endpoints:
             target = self.internal_chain
@@ -180,11 +188,13 @@ class _Compiler:
         for address in port.external_ips:
             self._add_external(address, "external IP", self.ext)
         for address in port.load_balancer_ips:
-            self._add_external(address, "loadbalancer IP", self.fw if self.restricted else self.ext)
-            if self.restricted:
-                self._drop_untranslated(address)
-            elif port.source_ranges:  # without endpoints, there is no FW chain
-                self._end_nat(address)
+            if port.is_closed:
+                self._close(address)
+            elif self.restricted:
+                self._add_external(address, "loadbalancer IP", self.fw)
+                self._deny_others(address)
+            else:
+                self._add_external(address, "loadbalancer IP", self.ext)
 
         if port.node_port:
             self._add_node_port(port.node_port)
@@ -194,33 +204,35 @@ class _Compiler:
             text = rule(note, unguarded, protocol_match("tcp"), f"--dport {number}", to="ACCEPT")
             self._append(DispatchChain.NODEPORTS, ("tcp", "", number), text)
 
-    def _add(self, place: DispatchChain, address: str, what: str, target: str) -> None:
+    def _add(
+        self, place: DispatchChain, address: str, what: str, target: str, *, only: str = ""
+    ) -> None:
         is_external = address != self.port.cluster_ip
         not_node = "-m addrtype ! --dst-type LOCAL" if self.port.spares_node and is_external else ""
         note = comment(f"{self.name} {what}")
-        text = rule(note, self._destination_match(address), not_node, to=target)
+        text = rule(note, self._destination_match(address), not_node, only, to=target)
         self._append(place, (self.port.protocol, address, self.port.port), text)
 
-    def _drop_untranslated(self, address: str) -> None:
-        """Drop the packets that are still addressed to a load balancer IP after the FW chain.
+    def _deny_others(self, address: str) -> None:
+        """Block the packets that are still addressed to a load balancer IP after the FW chain."""
+        if not self.selection.usable:  # the filter table rejects them already
+            self._add(DispatchChain.NAT_SERVICES, address, "has no endpoints", self.fw)
+            return
 
-        If a host network pod listens on that very IP and port, that includes the allowed clients'.
-        """
-        port = self.port
-        if address == self.node.ip and Endpoint(address, port.port).address in self.sep:
-            note = comment(f"{self.name} traffic accepted by {self.fw}")
-            for cidr in self._allowed_sources():
-                text = rule(note, f"-s {cidr}", self._destination_match(address), to="RETURN")
-                self._append(DispatchChain.FIREWALL, (port.protocol, address, port.port), text)
-        self._add(DispatchChain.FIREWALL, address, f"traffic not accepted by {self.fw}", "DROP")
+        # If a host network pod listens on that very IP and port, the allowed clients' packets are
+        # among them, so its SEP chain marks those. Only a flow's first packet visits the nat table,
+        # but conntrack doesn't confirm a flow whose first packet is dropped.
+        only = ""
+        if Endpoint(address, self.port.port).address in self.sep:
+            mark = f"{masquerade_mark(self.node):#08x}"
+            only = f"-m mark ! --mark {mark}/{mark} -m conntrack ! --ctstatus CONFIRMED"
+        what = f"traffic not accepted by {self.fw}"
+        self._add(DispatchChain.FIREWALL, address, what, "DROP", only=only)
 
-    def _end_nat(self, address: str) -> None:
-        """Keep later nat rules from translating the packets that the filter table has to block."""
-        note = comment(f"no other DNAT at the loadbalancer IP of {self.name}")
-        text = rule(note, self._destination_match(address), to="ACCEPT")
-        self._append(
-            DispatchChain.NAT_SERVICES, (self.port.protocol, address, self.port.port), text
-        )
+    def _close(self, address: str) -> None:
+        """Drop all packets to a load balancer IP, which later nat rules must not translate."""
+        self._add(DispatchChain.NAT_SERVICES, address, "is closed", "ACCEPT")
+        self._add(DispatchChain.FIREWALL, address, "is closed", "DROP")
 
     def _append(self, place: DispatchChain, destination: SocketAddress, text: str) -> None:
         protocol, address, port = destination
@@ -274,7 +286,7 @@ class _Compiler:
         chains: dict[str, list[str]] = {}
         if self.has_internal_endpoints:
             chains[self.internal_chain] = self._masquerade_internal()
-        if port.externally_accessible:
+        if port.externally_accessible and selection.usable:
             chains[self.ext] = self._external_chain()
         if self.restricted:
             chains[self.fw] = self._firewall_chain()
@@ -339,7 +351,11 @@ class _Compiler:
         """
         note = comment(f"{self.name} loadbalancer IP")
         rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"
-        rules = [rule(note, f"-s {cidr}", to=self.ext) for cidr in self._allowed_sources()]
+        # Allowed packets that find no endpoint go on to the later nat rules, such as a hostPort's.
+        targets = [self.ext] if self.selection.usable else []
+        targets += [] if self.has_external_endpoints else ["RETURN"]
+        sources = self._allowed_sources()
+        rules = [rule(note, f"-s {cidr}", to=target) for target in targets for cidr in sources]
         return [*rules, rule(comment(rest), to="ACCEPT")]
 
     def _allowed_sources(self) -> list[str]:
@@ -395,12 +411,13 @@ class _Compiler:
         remember = f"-m recent --name {chain} --set" if self.port.affinity_seconds else ""
         # Masquerade hairpin traffic. Otherwise, a pod that is load-balanced to itself would reply
         # to itself directly, and the DNAT would never be reversed.
-        hairpin = rule(note, f"-s {endpoint.ip}", to=MARK_MASQ)
-        dnat = rule(note, remember, self.protocol, to=f"DNAT --to-destination {endpoint.address}")
+        rules = [rule(note, f"-s {endpoint.ip}", to=MARK_MASQ)]
+        if endpoint.address in self.untranslated:
+            rules.append(rule(note, self._destination_match(endpoint.ip), to=MARK_MASQ))
         if name := self.client_sets.get(chain):
-            add = rule(note, to=add_to_set(name, self.port.affinity_seconds))
-            return chain, (hairpin, add, dnat)
-        return chain, (hairpin, dnat)
+            rules.append(rule(note, to=add_to_set(name, self.port.affinity_seconds)))
+        dnat = rule(note, remember, self.protocol, to=f"DNAT --to-destination {endpoint.address}")
+        return chain, (*rules, dnat)
 
 
 def match_set(name: str) -> str:

@@ -70,6 +70,7 @@ class IptablesSyncer(FamilySyncer):
         super().__init__(clock, TransactionWriter(kernel.batch_characters))
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
+        rules.unprotected = self.quarantine.unprotected
         if sets:
             rules.has_set = sets.may_have
         self._sets = sets
@@ -147,7 +148,8 @@ class IptablesSyncer(FamilySyncer):
     def _leave_out(self, store: Store, quarantined: Iterable[Key]) -> None:
         # Counting their endpoints again could turn comments on or off, and recompile all Services.
         for key in quarantined:
-            self.rules.put(key, {})
+            record = store.get(key)
+            self.rules.compile(key, record.ports_with_endpoints(self.node.family) if record else ())
         self._compile(store, ())
 
     def _pending_sets(self) -> dict[Key, PortSets]:

@@ -1,5 +1,6 @@
 """Tests with real packets for what external IPs and load balancer IPs must keep closed."""
 
+import contextlib
 import socket
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +14,13 @@ from agent.diagnostics.testbed.namespaces import start_server
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.loader import load
+from agent.proxy.state.limits import MAX_PORTS
+from agent.proxy.state.model import COUNTER_LOCALHOST
 from tests.support.commands import onenth
 from tests.support.netns.connections import DialTarget, dial
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import LOCALHOST_NODE_PORTS, NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
-from tests.support.objects import FAMILIES, endpoint, endpoint_slice, port, service
+from tests.support.objects import FAMILIES, NODE, endpoint, endpoint_slice, port, service
 from tests.support.objects import node as node_object
 from tests.support.wait import until
 
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
     from tests.support.objects import Object
 
 BALANCER_IPS = ("203.0.113.1", "2001:db8:ba::1")
+CLIENT_RANGE = f"{CLIENT_IPS[0]}/32"
 OTHER_RANGE = "198.51.100.0/24"
 KUBELET_PORT = 10250
 
@@ -91,37 +95,116 @@ def test_a_denied_client_does_not_reach_a_node_port_with_the_same_number(
         assert outcome(cluster, NODE_IPS[0], 31234, is_denied=True) == "dropped"
 
 
-@pytest.mark.parametrize("has_endpoints", [True, False])
-def test_a_denied_client_does_not_reach_a_host_port_at_an_ip_that_the_agent_has_not_seen(
-    cluster: SmallCluster, *, has_endpoints: bool
-) -> None:
-    """The load balancer IP is local through a route, as on GCE."""
-    node, ip, pod = cluster.testbed.node, "203.0.113.8", cluster.testbed.pods[1]
-    balancer, *slices = web(cluster, ingress=[ip], loadBalancerSourceRanges=[OTHER_RANGE])
-    host_port = f"PREROUTING -d {ip} -p tcp -j DNAT --to-destination {pod.ips[0]}:{PORT}".split()
-    with cluster.putting(balancer, *(slices if has_endpoints else ())):
-        node.ip(f"route add local {ip} dev lo")
-        node.run(["iptables-nft", "-t", "nat", "-A", *host_port])
-        result = outcome(cluster, ip, is_denied=True)
-        node.run(["iptables-nft", "-t", "nat", "-D", *host_port])
+@contextlib.contextmanager
+def host_port(cluster: SmallCluster, ip: str) -> Iterator[None]:
+    """Forward an IP to pod-2. It is local through a route, as on GCE, so the agent doesn't know."""
+    node, pod = cluster.testbed.node, cluster.testbed.pods[1]
+    rule = f"PREROUTING -d {ip} -p tcp -j DNAT --to-destination {pod.ips[0]}:{PORT}".split()
+    node.ip(f"route add local {ip} dev lo")
+    node.run(["iptables-nft", "-t", "nat", "-A", *rule])
+    try:
+        yield
+    finally:
+        node.run(["iptables-nft", "-t", "nat", "-D", *rule])
         node.ip(f"route del local {ip} dev lo")
 
-    assert result != pod.name
+
+@pytest.mark.parametrize("has_endpoints", [True, False])
+def test_a_denied_client_does_not_reach_a_host_port(
+    cluster: SmallCluster, *, has_endpoints: bool
+) -> None:
+    ip = "203.0.113.8"
+    balancer, *slices = web(cluster, ingress=[ip], loadBalancerSourceRanges=[OTHER_RANGE])
+    with cluster.putting(balancer, *(slices if has_endpoints else ())), host_port(cluster, ip):
+        assert outcome(cluster, ip, is_denied=True) in {"dropped", "refused"}
+
+
+@pytest.mark.parametrize("remote_ips", [(), ("10.64.9.9",)], ids=["none", "only remote"])
+def test_an_allowed_client_reaches_a_host_port_if_the_service_has_no_endpoint_for_it(
+    cluster: SmallCluster, remote_ips: tuple[str, ...]
+) -> None:
+    ip = "203.0.113.8"
+    spec = {"loadBalancerSourceRanges": [CLIENT_RANGE], "externalTrafficPolicy": "Local"}
+    balancer = service("web", "10.96.3.1", type="LoadBalancer", ingress=[ip], **spec)
+    endpoints = endpoint_slice("web", *(endpoint(each, "elsewhere") for each in remote_ips))
+    with cluster.putting(balancer, endpoints), host_port(cluster, ip):
+        assert outcome(cluster, ip) == "pod-2"
+
+
+def test_a_port_over_the_size_limit_does_not_open_a_host_port(cluster: SmallCluster) -> None:
+    """Duplicates count toward the limit, but need no rules."""
+    ip, ports = "203.0.113.8", [*[port(81, name="a")] * MAX_PORTS, port(name="b")]
+    spec = {"ports": ports, "ingress": [ip], "loadBalancerSourceRanges": [OTHER_RANGE]}
+    with cluster.putting(service("web", "10.96.3.1", **spec)), host_port(cluster, ip):
+        assert outcome(cluster, ip, is_denied=True) == "dropped"
+
+
+@pytest.mark.usefixtures("counters")
+def test_a_quarantined_service_does_not_open_a_host_port() -> None:
+    """The kernel rejects the node port's rule, because the counter that it names is gone."""
+    ip = "203.0.113.8"
+    spec = {"ingress": [ip], "loadBalancerSourceRanges": [OTHER_RANGE]}
+    with SmallCluster("nft", "--iptables-sync-period=1h", LOCALHOST_NODE_PORTS) as cluster:
+        cluster.testbed.node.run(["nfacct", "delete", COUNTER_LOCALHOST])
+        cluster.put(*web(cluster, ports=[port(node_port=30080)], **spec))
+        until(lambda: cluster.agent.metric("onenth_quarantined_services", ip_family="IPv4"))
+        with host_port(cluster, ip):
+            assert outcome(cluster, ip, is_denied=True) == "dropped"
+
+
+def test_explain_finds_no_endpoints_behind_the_source_ranges(cluster: SmallCluster) -> None:
+    balancer, *_ = web(cluster, ingress=BALANCER_IPS[:1], loadBalancerSourceRanges=[OTHER_RANGE])
+    with cluster.putting(balancer):
+        result = cluster.testbed.node.call(onenth, "explain", f"{BALANCER_IPS[0]}:80")
+
+    assert OTHER_RANGE in result.output
+    assert "no endpoints, so they are rejected" in result.output
+
+
+def host_network_service(number: int, allowed: str, protocol: str = "TCP") -> list[Object]:
+    """Return a Service whose endpoint is at its load balancer's own IP and port."""
+    ip = NODE_IPS[0]
+    ports = [{"name": "", "port": number, "protocol": protocol}]
+    spec = {"loadBalancerSourceRanges": [allowed], "externalTrafficPolicy": "Local"}
+    return [
+        service("web", "10.96.3.1", type="LoadBalancer", ports=ports, ingress=[ip], **spec),
+        endpoint_slice("web", endpoint(ip, NODE), ports=ports),
+    ]
 
 
 @pytest.mark.parametrize(
-    ("allowed", "expected"), [(f"{CLIENT_IPS[0]}/32", "host"), (OTHER_RANGE, "dropped")]
+    ("allowed", "expected"), [(CLIENT_RANGE, "host"), (OTHER_RANGE, "dropped")]
 )
 def test_ranges_apply_to_a_host_network_pod_at_the_load_balancers_own_ip_and_port(
     cluster: SmallCluster, allowed: str, expected: str
 ) -> None:
-    ip = NODE_IPS[0]
-    spec = {"ports": [port(PORT)], "ingress": [ip], "loadBalancerSourceRanges": [allowed]}
-    objects = service("web", "10.96.3.1", **spec), endpoint_slice("web", endpoint(ip))
     with start_server(cluster.testbed.node, "host", ports=[PORT]) as server:
         server.read_line(60)
-        with cluster.putting(*objects):
-            assert outcome(cluster, ip, PORT, is_denied=expected == "dropped") == expected
+        with cluster.putting(*host_network_service(PORT, allowed)):
+            assert outcome(cluster, NODE_IPS[0], PORT, is_denied=expected == "dropped") == expected
+
+
+def test_such_a_pod_gets_every_datagram_of_an_allowed_client_without_replying(
+    cluster: SmallCluster,
+) -> None:
+    address = NODE_IPS[0], 514
+    with (
+        cluster.putting(*host_network_service(514, CLIENT_RANGE, "UDP")),
+        cluster.testbed.node.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as server,
+        cluster.testbed.client.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as client,
+    ):
+        server.bind(address)
+        server.settimeout(30)
+        for _ in range(3):
+            client.sendto(b"?", address)
+            assert server.recvfrom(1)[1][0] == CLIENT_IPS[0]
+
+
+def test_the_audit_recognizes_the_rules_for_such_a_pod(cluster: SmallCluster) -> None:
+    with cluster.putting(*host_network_service(PORT, CLIENT_RANGE)):
+        result = cluster.testbed.node.call(onenth, "verify")
+
+    assert result.exit_code == 0, result.output
 
 
 @pytest.mark.parametrize("field", ["externalIPs", "ingress"])

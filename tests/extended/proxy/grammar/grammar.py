@@ -26,7 +26,7 @@ MAX_LINE_CHARS = 1024
 _LABEL = r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?"
 #: The regular expression for each placeholder. Named groups capture values for further checks.
 _PLACEHOLDERS = {
-    "name": rf"(?P<name>{_LABEL}/{_LABEL}(?::{_LABEL})?)",
+    "name": rf"(?P<name>{_LABEL}/{_LABEL}(?::{_LABEL}|:[0-9]+:closed)?)",
     "proto": r"(?:-m tcp -p tcp|-m udp -p udp|-m sctp -p sctp)",
     "ip": r"(?P<ip>[0-9a-f.:]+)",
     "from": r"(?P<from>[0-9a-f.:]+(?:/[0-9]{1,3})?)",
@@ -108,10 +108,8 @@ _NAT_SERVICES = [
     f'-m comment --comment "<name> cluster IP" {_CLUSTER_IP} -j <internal>',
     f'-m comment --comment "<name> external IP" {_PORTAL} -j <ext>',
     f'-m comment --comment "<name> loadbalancer IP" {_PORTAL} -j (?:<ext>|<fw>)',
-    (
-        '-m comment --comment "no other DNAT at the loadbalancer IP of <name>"'
-        f" {_CLUSTER_IP} -j ACCEPT"
-    ),
+    f'-m comment --comment "<name> has no endpoints" {_PORTAL} -j <fw>',
+    f'-m comment --comment "<name> is closed" {_PORTAL} -j ACCEPT',
     f"-m comment --comment {_LAST} -j KUBE-NODEPORTS",
 ]
 _NAT_NODEPORTS = [
@@ -131,8 +129,11 @@ _FILTER_NODEPORTS = [
     )
 ]
 _FIREWALL = [
-    f'-m comment --comment "<name> traffic accepted by <fw>" -s <from> {_CLUSTER_IP} -j RETURN',
-    f'-m comment --comment "<name> traffic not accepted by <fw>" {_PORTAL} -j DROP',
+    f'-m comment --comment "<name> is closed" {_PORTAL} -j DROP',
+    (
+        f'-m comment --comment "<name> traffic not accepted by <fw>" {_PORTAL}'
+        "(?: -m mark ! --mark <mark>/<same_mark> -m conntrack ! --ctstatus CONFIRMED)? -j DROP"
+    ),
     *(
         f'-d <from> -p {proto} -m comment --comment "<name> traffic not accepted by <fw>"'
         f" -m {proto} --dport <port> -j DROP"
@@ -164,7 +165,7 @@ _EXT = [
     "-j <internal>",
 ]
 _FW = [
-    '-m comment --comment "<name> loadbalancer IP" -s <from> -j <ext>',
+    '-m comment --comment "<name> loadbalancer IP" -s <from> -j (?:<ext>|RETURN)',
     (
         '-m comment --comment "other traffic to <name> will be dropped by KUBE-PROXY-FIREWALL"'
         " -j ACCEPT"
@@ -172,6 +173,7 @@ _FW = [
 ]
 _SEP = [
     "(?:-m comment --comment <name> )?-s <ip> -j KUBE-MARK-MASQ",
+    f"(?:-m comment --comment <name> )?{_CLUSTER_IP} -j KUBE-MARK-MASQ",
     (
         "(?:-m comment --comment <name> )?(?:-m recent --name <sep> --set )?<proto>"
         " -j DNAT --to-destination <to>"

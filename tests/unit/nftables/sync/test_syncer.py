@@ -320,3 +320,30 @@ def test_no_service_is_blamed_for_a_timeout_that_was_spent_waiting() -> None:
 
     assert node.syncer.quarantine.entries == {}
     assert node.kernel.applied == []
+
+
+def with_restricted_service(rejected: str) -> NftablesNode:
+    """Return a node with the load balancer ``lb``, whose kernel rejects a substring."""
+    node = NftablesNode()
+    spec: Object = {"ingress": ["203.0.113.1"], "loadBalancerSourceRanges": ["198.51.100.0/24"]}
+    node.put(service("lb", "10.97.0.1", **spec))
+    node.put(endpoint_slice("lb", "10.1.0.1"))
+    node.kernel.rejected = rejected
+    return node
+
+
+def test_the_restricted_ips_of_a_quarantined_service_are_closed() -> None:
+    node = with_restricted_service("198.51.100.0/24")
+
+    assert node.syncer.sync(node.store).quarantined.keys() == {Key("default", "lb")}
+    assert re.search(
+        r"restricted-services {\s*203.0.113.1 . tcp . 80 .* : drop", node.kernel.applied[-1]
+    )
+
+
+def test_others_sync_if_even_the_rules_that_close_a_service_are_rejected() -> None:
+    node = with_restricted_service("203.0.113.1")
+    (entry,) = node.syncer.sync(node.store).quarantined.values()
+
+    assert "source ranges aren't enforced" in entry.reason
+    assert GOOD in node.kernel.applied[-1]

@@ -221,6 +221,49 @@ def test_address_and_source_range_limits_are_divided_among_ports() -> None:
     ]
 
 
+def test_source_ranges_are_limited_even_with_one_port() -> None:
+    ranges = [f"{ipaddress.IPv4Address(n)}/32" for n in range(limits.MAX_FAMILY_SOURCE_RANGES + 1)]
+    state = Store(NODE)
+    state.put_service(service("big", ingress=["203.0.113.1"], loadBalancerSourceRanges=ranges))
+
+    assert next(iter(state)).service_ports(Family.V4)[0].source_ranges == tuple(ranges[:-1])
+
+
+def put_restricted(state: Store, name: str, port_count: int, ip_count: int) -> set[tuple[str, int]]:
+    """Store a Service with source ranges, and return the IPs and ports that it closes."""
+    spec = {
+        "ports": ports(port_count),
+        "ingress": [f"203.0.113.{n + 1}" for n in range(ip_count)],
+        "loadBalancerSourceRanges": ["198.51.100.0/24"],
+    }
+    state.put_service(service(name, f"10.96.0.{len(state) + 1}", **spec))
+    record = state.get(key(name))
+    assert record is not None
+    closed = [port for port, _ in record.ports_with_endpoints(Family.V4) if port.is_closed]
+    return {(ip, port.port) for port in closed for ip in port.load_balancer_ips}
+
+
+def test_a_restricted_port_over_the_limit_is_closed() -> None:
+    assert put_restricted(Store(NODE), "big", MAX_PORTS + 1, 1) == {("203.0.113.1", MAX_PORTS + 1)}
+
+
+def test_a_restricted_ip_over_the_limit_is_closed() -> None:
+    closed = put_restricted(Store(NODE), "big", 100, 101)
+
+    assert closed == {("203.0.113.101", number) for number in range(1, 101)}
+
+
+def test_the_closed_addresses_are_limited_too() -> None:
+    assert len(put_restricted(Store(NODE), "big", 300, 200)) == limits.MAX_ADDRESSES
+
+
+def test_a_service_cannot_close_the_address_of_another() -> None:
+    state = Store(NODE)
+    state.put_service(service("victim", "203.0.113.101", ports=ports(100)))
+
+    assert put_restricted(state, "big", 100, 101) == set()
+
+
 @pytest.mark.parametrize(("port_count", "count"), [(1, 30_000), (10_000, 1), (1000, 2000)])
 def test_a_huge_service_has_a_bounded_number_of_rules(port_count: int, count: int) -> None:
     """The huge Service must not displace an ordinary Service's chains or KUBE-SERVICES rules."""

@@ -1,6 +1,6 @@
 """Tests for the backoff of quarantined Services.
 
-A Service is *quarantined* (left without rules) when the kernel rejects its rules. It is *released*
+A Service is *quarantined* (not served) when the kernel rejects its rules. It is *released*
 for another attempt after a delay, or as soon as it changes. ``release`` takes the keys of the
 changed Services and returns those of the released ones.
 """

@@ -390,14 +390,29 @@ def test_node_in_a_source_range_may_use_the_load_balancer_ip(ip: str, *, inside:
     ]
 
 
-def test_no_firewall_chain_without_a_load_balancer_ip_or_endpoints() -> None:
-    without_address = build(LOCAL_EP, source_ranges=("198.51.100.0/24",), node_port=30000)
-    without_endpoints = build(**RANGES)
+def test_no_firewall_chain_without_a_load_balancer_ip() -> None:
+    compiled = build(LOCAL_EP, source_ranges=("198.51.100.0/24",), node_port=30000)
 
-    for compiled in (without_address, without_endpoints):
-        assert FW not in chains(compiled)
-        assert dispatch_rules(compiled, DispatchChain.FIREWALL) == []
-    assert len(dispatch_rules(without_endpoints, DispatchChain.EXTERNAL)) == 1
+    assert FW not in chains(compiled)
+    assert dispatch_rules(compiled, DispatchChain.FIREWALL) == []
+
+
+def test_without_endpoints_only_allowed_clients_go_on_to_other_nat_rules() -> None:
+    assert chains(build(**RANGES)) == {
+        FW: [f"{LB_COMMENT} -s 198.51.100.0/24 -j RETURN", OTHER_TRAFFIC_COMMENT]
+    }
+
+
+def test_source_ranges_add_nothing_to_the_chains_that_other_connections_traverse() -> None:
+    """The endpoint is a host network pod on the load balancer's own IP and port."""
+    node, ip = NodeConfig(Family.V4, NODE, ip="203.0.113.1"), "203.0.113.1"
+    ranges = tuple(f"198.51.100.{n}/32" for n in range(100))
+    few, many = (
+        build(Endpoint(ip, 80, local=True), node=node, load_balancer_ips=(ip,), source_ranges=each)
+        for each in (ranges[:1], ranges)
+    )
+
+    assert few.dispatch_rules == many.dispatch_rules
 
 
 def test_source_ranges_do_not_filter_node_ports_or_external_ips() -> None:

@@ -330,6 +330,15 @@ def test_rejected_service_does_not_affect_other_services(
     assert node.matches_full_sync()
 
 
+def test_others_sync_if_even_the_rules_that_close_a_service_are_rejected() -> None:
+    node = IptablesNode(9)
+    node.put("s2", 2, "10.0.0.2", **RESTRICTED)
+    node.kernel.refuse("shop/s2:")
+
+    assert "source ranges aren't enforced" in node.sync().quarantined[key("s2")].reason
+    assert node.broken() == {2}
+
+
 def test_one_sync_quarantines_several_rejected_services() -> None:
     node = IptablesNode(9, batch=1000)
     node.kernel.refuse(r"-s 10\.0\.0\.[258] -j")
