@@ -31,7 +31,9 @@ class ObjectReporter:
         match event:
             case ObjectRejected(kind=kind, key=key, reason=reason):
                 has_ports = kind in {Kind.SERVICE, Kind.SLICE}
-                whole = [Unserved(WHOLE_OBJECT, reason)] if has_ports else []
+                whole = (
+                    [Unserved(WHOLE_OBJECT, f"the {kind.value} is invalid")] if has_ports else []
+                )
                 self.invalid.update(kind, key, [reason], "invalid object ignored", whole)
             case events.ObjectChecked(kind, key, problems):
                 texts = [problem.text for problem in problems]
