@@ -13,6 +13,8 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   balancer, which keeps answering TCP keepalives, so we reconnect. It isn't a failure, though: a
   server needn't send bookmarks, and kube-apiserver sends none until its cache has moved past the
   watch's version. In a quiet cluster, the version check before the next watch makes it do so.
+- If watches stay silent, we ask for a short one. Its end shows that data gets through, and makes a
+  buffering proxy pass on the events. If even that one is silent, it is a failure.
 - ``_Reflector._recover`` decides what follows any other end: resuming the watch, or a relist.
 - Restoring etcd from a backup can move the server's version back behind the last one we saw. The
   server would still accept our watch, but send nothing. So before resuming after a failure or an
@@ -77,6 +79,8 @@ _CHUNK_BYTES = 256 * 1024
 #: are the upper bounds, as multiples of the read timeout and of the first backoff delay.
 _SILENCE_SPREAD = 1.06
 _PAUSE_SPREAD = 5
+#: After this many watches in a row that the server accepted but sent nothing on, try a short one.
+_MAX_SILENT_WATCHES = 2
 #: A watch must outlast ``MIN_WATCH_SECONDS``, or its silence would count as a failure.
 _MIN_READ_TIMEOUT = 2.0
 #: A list gets this multiple of the read timeout, as a busy server can take a minute to respond.
@@ -239,6 +243,8 @@ class _Reflector:
         self._is_listing = False
         #: The monotonic time until which the server has asked us not to list.
         self._throttled_until = -math.inf
+        #: How many watches in a row were accepted, and then timed out without any data.
+        self._silent_watches = 0
 
     @property
     def _is_list_due(self) -> bool:
@@ -353,8 +359,10 @@ class _Reflector:
         rng, settings = self._source.rng, self._settings
         until_relist = max(self._relist_at, self._throttled_until) - requested_at
         duration = min(rng.uniform(settings.watch_min, settings.watch_max), until_relist)
-        seconds = math.ceil(max(duration, 1))
         connect_timeout, read_timeout = self._timeouts
+        silent_watches, self._silent_watches = self._silent_watches, 0
+        is_short = silent_watches >= _MAX_SILENT_WATCHES
+        seconds = math.ceil(max(min(duration, read_timeout / 2) if is_short else duration, 1))
         # A watch counts as working once it has delivered something, or has stayed open for a while.
         works_from = math.inf
         try:
@@ -366,14 +374,22 @@ class _Reflector:
                 **self._selector,
             ) as response:
                 works_from = time.monotonic() + settings.min_watch_seconds
-                self._observer.contact(self.kind)
-                self._observer.watch_started(self.kind)
+                if silent_watches <= _MAX_SILENT_WATCHES:  # or else it would pass for a recovery
+                    self._observer.contact(self.kind)
+                    self._observer.watch_started(self.kind)
                 for line in split_lines(_chunks(response)):
                     if self._source.stopping.is_set():
                         return
                     self._deliver(line)
                     works_from = -math.inf
         except (UnreachableError, ReadTimeoutError) as error:
+            if isinstance(error, ReadTimeoutError) and math.isfinite(works_from):
+                self._silent_watches = silent_watches + 1
+                if is_short:
+                    raise ReadTimeoutError(
+                        f"{self._source.client.url} accepts watches, but sends nothing; check the"
+                        " API server and any proxy in front of it"
+                    ) from error
             if time.monotonic() >= works_from:
                 raise WatchInterruptedError(error) from error
             raise

@@ -13,13 +13,16 @@ The ``observer`` fixture records the requests made, and the reason that each wat
 
 import itertools
 import time
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 
 from agent.proxy.cluster.objects import LABEL_HEADLESS, LABEL_PROXY_NAME, Key, Kind
 from agent.proxy.cluster.source import Deleted, ObjectRejected, Upserted, WatchEndReason
 from tests.support.fakes.apiserver import FakeAPIServer, Fault
+from tests.support.fakes.handler import Handler
 from tests.support.objects import endpoint_slice, named_node, port, service
 from tests.support.wait import DEADLINE
 
@@ -167,12 +170,45 @@ def test_server_without_bookmarks_causes_no_relist_warning_or_failure(
     server.bookmark_seconds = 3600
     _, sink = source(read_timeout=2.0, min_watch_seconds=1.0, relist_min=0.0, relist_max=0.0)
     listed_at = time.monotonic()
-    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 3)
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 4)
 
-    assert observer.ends() == [WatchEndReason.TIMEOUT] * 2
+    assert observer.ends() == [*[WatchEndReason.TIMEOUT] * 2, WatchEndReason.CLOSED]
     assert (sink.lists(), observer.errors) == (1, [])
     assert observer.contacts[Kind.SERVICE] > listed_at + 2
     assert {entry["log_level"] for entry in logs} == {"info"}
+
+
+def test_changes_arrive_through_a_proxy_that_buffers_watches(
+    server: FakeAPIServer, source: Start
+) -> None:
+    """Such a proxy passes on the events only when the server ends the watch."""
+    send = Handler._chunk
+    buffers = defaultdict[Handler, list[bytes]](list)
+
+    def hold_back(handler: Handler, data: bytes) -> None:
+        buffers[handler].append(data)
+        if not data:
+            for chunk in buffers.pop(handler):
+                send(handler, chunk)
+
+    with mock.patch.object(Handler, "_chunk", hold_back):
+        _, sink = source(read_timeout=2.0)
+        server.put(service("s", "10.96.0.1"))
+        sink.wait(lambda: sink.names() == {"s"})
+
+    assert sink.lists() == 1
+
+
+def test_watches_that_are_accepted_but_never_served_are_one_lasting_failure(
+    source: Start, observer: RecordingObserver
+) -> None:
+    """A watch that is reported as started would end the failure, in the status and the metrics."""
+    with mock.patch.object(Handler, "_chunk"):
+        _, sink = source(read_timeout=2.0)
+        sink.wait(lambda: len(observer.errors) == 2)
+        assert observer.started.count(Kind.SERVICE) == 3
+
+    assert "accepts watches, but sends nothing" in observer.errors[0]
 
 
 def test_bookmarks_count_as_contact_with_the_server(
