@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 MAX_ERROR_CHARS = 500
 #: Shown alongside the nodes that have never replied to a probe.
 UNANSWERED_ADVICE = (
-    "a node that has never replied to a probe cannot be ejected;"
-    " allow ping or TCP port 10250 between nodes"
+    "a node that has not yet replied to a probe cannot be ejected; the first probes take a minute"
+    " per 400 nodes, so if this lasts, allow ping or TCP port 10250 between nodes"
 )
 #: How many Services, objects or cases the status lists for each kind of problem and IP family.
 MAX_LISTED = 100
