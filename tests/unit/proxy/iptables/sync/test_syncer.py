@@ -339,6 +339,19 @@ def test_others_sync_if_even_the_rules_that_close_a_service_are_rejected() -> No
     assert node.broken() == {2}
 
 
+def test_the_source_range_rules_of_version_0_2_are_replaced() -> None:
+    node = IptablesNode()
+    node.put("web", 1, **RESTRICTED)
+    node.sync()
+    match = "-m tcp -p tcp -d 203.0.113.1 --dport 80"
+    node.kernel.tamper("nat", f"-I KUBE-SERVICES {match} -j ACCEPT")
+    node.kernel.tamper("filter", f"-I KUBE-PROXY-FIREWALL -s 198.51.100.0/24 {match} -j RETURN")
+    node.restart()
+    node.sync()
+
+    assert node.matches_full_sync()
+
+
 def test_one_sync_quarantines_several_rejected_services() -> None:
     node = IptablesNode(9, batch=1000)
     node.kernel.refuse(r"-s 10\.0\.0\.[258] -j")
