@@ -169,7 +169,7 @@ _is_localhost_used() {
     count=$(_metrics "$pod" "${port:-10249}" \
       | awk '$1 == "kubeproxy_iptables_localhost_nodeports_accepted_packets_total" { print $2 }')
     case $count in
-      0) ;;
+      0 | 0.0) ;; # as kube-proxy and onenth print it
       '') unread+=" $pod" ;;
       *) echo true && return ;;
     esac

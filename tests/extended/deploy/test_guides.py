@@ -451,6 +451,15 @@ def test_exactly_the_external_ips_that_kube_proxy_serves_are_allowed(
     assert chart_settings(closing) == {EXTERNAL_IPS: "198.51.100.7,2001:db8::7", LOCALHOST: False}
 
 
+def test_localhost_is_closed_if_a_migrated_node_has_counted_nothing(closing: Reader) -> None:
+    """The agent prints its counters as floats."""
+    serve_counters(closing, "0", "0.0")
+
+    closing.follow(Section.CLOSE_DEFAULTS)
+
+    assert chart_settings(closing)[LOCALHOST] is False
+
+
 @pytest.mark.parametrize("counters", [("0", "1e+06"), ("down", "3")])
 def test_localhost_stays_open_if_any_node_has_counted_a_packet(
     closing: Reader, counters: tuple[str, str]
