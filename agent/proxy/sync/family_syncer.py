@@ -200,12 +200,15 @@ class FamilySyncer(ABC):
         """Check the chains that all Services share. Takes microseconds on a quiet node."""
 
     @abstractmethod
-    def audit(self) -> Iterator[list[Drift]]:
-        """Check the next sample, and yield the drift in each slice. Syncs may run in between."""
+    def audit(self) -> Iterator[list[Drift] | None]:
+        """Check the next sample, and yield the drift in each slice. Syncs may run in between.
+
+        None means that the audit is waiting for a listing.
+        """
 
     @abstractmethod
     def audit_all(self) -> Iterator[list[Drift] | None]:
-        """Like ``audit``, but check everything. Yields None while it is waiting for a listing."""
+        """Like ``audit``, but check everything."""
 
     def affinity_lists(self) -> Iterable[tuple[str, str]]:
         """Pair each ``xt_recent`` list that session affinity depends on with its Service port.
