@@ -229,7 +229,7 @@ def works_without_dnat(entry: ConntrackEntry, current: Destinations) -> bool:
     """
     if entry.protocol != "udp" or entry.endpoint != entry.destination:
         return False
-    is_on_node = entry.destination[0] in current.node_ips and conntrack.is_in_default_zone(entry)
+    is_on_node = entry.destination[0] in current.host_ips and conntrack.is_in_default_zone(entry)
     return conntrack.is_established(entry) and not is_on_node
 
 

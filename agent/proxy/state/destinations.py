@@ -131,6 +131,7 @@ class Destinations:
 
     Attributes:
         node_ips: The IPs that node ports are served on.
+        host_ips: The IPs of all of this node's interfaces.
         node_name: This node's name, or "" before the first update.
         service_cidrs: The ranges of cluster IPs, if the agent watches them.
         quarantined: Services that are in the index but have no rules, because the kernel rejected
@@ -138,7 +139,7 @@ class Destinations:
     """
 
     def __init__(self) -> None:
-        self.node_ips = frozenset[str]()
+        self.node_ips = self.host_ips = frozenset[str]()
         self.node_name = ""
         self.service_cidrs: tuple[str, ...] = ()
         self.quarantined: frozenset[Key] = frozenset()

@@ -158,7 +158,7 @@ def node_config(
     node_ips = _parse_for_family(family, (*settings.ips, *info.ips), parse_ip)
     detect, value = _local_traffic_detector(family, settings, info)
     ranges = _node_port_ranges(family, settings, node_ips)
-    ips = _interface_ips(family, facts)
+    ips = interface_ips(family, facts)
     localhost = facts.localnet and needs_route_localnet(family, settings)
     networks = networks_in_use(settings, info, facts)
 
@@ -210,7 +210,7 @@ def node_port_ips(config: NodeConfig, facts: KernelFacts) -> tuple[str, ...]:
     """
     if config.node_port_ips is not None:
         return config.node_port_ips
-    return _without_link_local(_interface_ips(config.family, facts))
+    return _without_link_local(interface_ips(config.family, facts))
 
 
 def open_node_port_ips(config: NodeConfig, facts: KernelFacts) -> frozenset[str]:
@@ -219,7 +219,8 @@ def open_node_port_ips(config: NodeConfig, facts: KernelFacts) -> frozenset[str]
     return frozenset(ip for ip in ips if config.localhost_node_ports or not is_loopback(ip))
 
 
-def _interface_ips(family: Family, facts: KernelFacts) -> list[str]:
+def interface_ips(family: Family, facts: KernelFacts) -> list[str]:
+    """Return the IPs of all interfaces in one IP family."""
     return _parse_for_family(family, [cidr.partition("/")[0] for cidr in facts.addresses], parse_ip)
 
 

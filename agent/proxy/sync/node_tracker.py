@@ -6,10 +6,10 @@ They come from the settings, the Node object, the ServiceCIDRs and the kernel.
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from agent.addresses import Family
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.node import (
     NodeInfo,
+    interface_ips,
     last_known,
     networks_in_use,
     node_config,
@@ -23,6 +23,7 @@ from agent.proxy.sync import events
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from agent.addresses import Family
     from agent.proxy.cluster.objects import Node
     from agent.proxy.state.node import KernelFacts, NodeSettings
     from agent.proxy.state.services import Problem
@@ -46,7 +47,7 @@ class NodeTracker:
     def __post_init__(self) -> None:
         self.is_listed = False  # whether ``set_node`` has been called
         self._info: NodeInfo | None = None
-        self._interface_ips: dict[Family, list[str]] = {}
+        self._interface_ips: dict[Family, frozenset[str]] = {}
 
     def set_node(self, node: Node | None) -> bool:
         """Record the Node object, or None if there is none. Return whether ``refresh`` is due."""
@@ -80,6 +81,7 @@ class NodeTracker:
 
     def _refresh(self, family: FamilyLoop) -> StoreChange:
         facts = self.facts(family.name)
+        family.destinations.host_ips = frozenset(interface_ips(family.name, facts))
         info = self._info or NodeInfo()
         cidrs = self.store.service_cidrs
         config = node_config(
@@ -102,6 +104,5 @@ class NodeTracker:
         if is_changed or family.name not in self._interface_ips:
             self.report(events.NodeConfigChanged(config))
 
-        ips = (cidr.partition("/")[0] for cidr in facts.addresses)
-        self._interface_ips[family.name] = [ip for ip in ips if Family.of(ip) is family.name]
+        self._interface_ips[family.name] = family.destinations.host_ips
         return change

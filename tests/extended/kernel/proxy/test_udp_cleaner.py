@@ -35,6 +35,7 @@ class Node:
         self.namespace = namespace
         self.services = IndexedStore()
         self.services.destinations.node_ips = frozenset([NODE_IP])
+        self.services.destinations.host_ips = frozenset([NODE_IP])
         self.cleaner = UdpCleaner(lambda *_: None, FailoverLevel.NONE)
 
     def put(self, *endpoints: str | dict[str, Any], protocol: str = "UDP", **spec: Any) -> None:

@@ -174,6 +174,20 @@ def test_an_answered_udp_flow_is_only_deleted_if_its_server_is_on_the_node(host,
     assert flows(host.namespace, "-d", exempt[0])
 
 
+def test_a_flow_to_a_server_on_the_node_is_deleted_at_an_ip_without_node_ports(host):
+    """In nftables mode, only the primary IP has node ports by default."""
+    virtual = "198.51.100.53", 53
+    host.namespace.ip(f"address add {virtual[0]}/32 dev lo")
+    add_flows(host.namespace, virtual, virtual, 1)
+    host.api.put(
+        service("dns", "10.97.0.1", ports=[port(53, protocol="UDP")], ingress=[virtual[0]]),
+        endpoint_slice("dns", endpoint("10.64.0.1"), ports=[port(8080, protocol="UDP")]),
+    )
+    agent = host.agent(backend=NFTABLES).start()
+
+    until(lambda: not flows(host.namespace, "-d", virtual[0]), what=agent.recent_log)
+
+
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_repair_deletes_only_the_udp_flow_that_missed_its_masquerading(host, backend):
     put_remote_dns(host)
