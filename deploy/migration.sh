@@ -37,8 +37,9 @@ _NODE_DOWN=75
 # The expression in kube-proxy-patch.yaml, as kubectl prints it.
 _NOT_ONENTH='{"key":"onenth.dev/proxy","operator":"NotIn","values":["onenth"]}'
 _REQUIRED=requiredDuringSchedulingIgnoredDuringExecution
-# Up to this many source ranges times ports, onenth applies all of a Service's (docs/limits.md).
-_MAX_SOURCE_RANGES=5000
+# The limits on a Service's source ranges times its ports, and on those of one IP family.
+_MAX_SOURCE_RANGES=50000
+_MAX_FAMILY_SOURCE_RANGES=20000
 
 close_unused() {
   local config services ips localhost values=()
@@ -213,7 +214,7 @@ _stricter_services() {
     {{- "\t"}}{{with .spec.loadBalancerIP}}{{printf "%q" .}}{{end}}
     {{- "\t"}}{{len .spec.ports}}{{"\n"}}') || return
 
-  printf '%s\n' "$node_ips" "$services" | awk -F '\t' -v limit="$_MAX_SOURCE_RANGES" '
+  printf '%s\n' "$node_ips" "$services" | awk -F '\t' -v limit="$_MAX_SOURCE_RANGES" -v family_limit="$_MAX_FAMILY_SOURCE_RANGES" '
     function words(text, result) { gsub(/\\[nrt]|[",]/, " ", text); return split(text, result, " ") }
     function family(address) { return address ~ /:/ ? "IPv6" : "IPv4" }
     function has(list, ip) { return index(" " tolower(list) " ", " " tolower(ip) " ") }
@@ -243,7 +244,8 @@ _stricter_services() {
         if (!count[family(ip)]) report("it has no " family(ip) " range, which denies all " family(ip) " clients")
         if (has($7, ip)) report("the ranges also apply to its cluster IP " ip)
         if (has(node_ips, ip)) report("the ranges also apply to the node IP " ip)
-        if (count[family(ip)] * ports > limit || total > limit) report("it may have too many ranges (docs/limits.md)")
+        if (count[family(ip)] * ports > limit || count[family(ip)] > family_limit || total > limit)
+          report("it has too many ranges (docs/limits.md)")
       }
       if (words($8, list) && is_restricted(ip = list[1]) && has($6, ip) && !index(" " $5, " " ip "="))
         report("its external IP " ip " is not served until the load balancer has it")

@@ -19,7 +19,7 @@ import yaml
 from agent import __version__
 from agent.build import build_version
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
-from agent.proxy.state.limits import MAX_SOURCE_RANGES
+from agent.proxy.state.limits import MAX_FAMILY_SOURCE_RANGES, MAX_SOURCE_RANGES
 from tests.extended.deploy import kubeadm
 from tests.extended.deploy.simulated_nodes import (
     CONFIG_MAPS,
@@ -534,7 +534,7 @@ def test_migrate_first_names_the_services_whose_source_ranges_get_stricter(
     addresses = [{"type": "InternalIP", "address": "192.0.2.1"}]
     prepared.nodes.send("PATCH", f"{NODES}/{OTHER}/status", {"status": {"addresses": addresses}})
     many = [f"10.{i // 256}.{i % 256}.0/24" for i in range(2501)]
-    two_ports = [{"name": "a", "port": 1}, {"name": "b", "port": 2}]
+    ports = [{"name": f"p{port}", "port": port} for port in range(1, 21)]
     stricter: dict[str, Object] = {
         "annotation": {"metadata": {"annotations": legacy}},
         "blank-tags": {"metadata": {"annotations": legacy | {tags: " ,\n"}}},
@@ -543,10 +543,11 @@ def test_migrate_first_names_the_services_whose_source_ranges_get_stricter(
         "requested": ranges | {"externalIPs": ["192.0.2.8"], "loadBalancerIP": "192.0.2.8"},
         "node-ip": ranges | {"ingress": [{"ip": "192.0.2.1"}]},
         "cluster-ip": ranges | {"clusterIP": "10.96.0.77", "ingress": [{"ip": "10.96.0.77"}]},
-        "many": {"loadBalancerSourceRanges": many, "ports": two_ports},
+        "many": {"loadBalancerSourceRanges": many, "ports": ports},
     }
     same: dict[str, Object] = {
         "field": ranges | {"metadata": {"annotations": legacy}, "externalIPs": ["192.0.2.70"]},
+        "just-enough": {"loadBalancerSourceRanges": many[:-1], "ports": ports},
         "azure": {"metadata": {"annotations": legacy | {tags: "AzureCloud"}}},
         "hostname": {"metadata": {"annotations": legacy}, "ingress": [{"hostname": "lb.example"}]},
         "proxy": {"metadata": {"annotations": legacy}, "ingress": [vip | {"ipMode": "Proxy"}]},
@@ -569,9 +570,9 @@ def test_migrate_first_names_the_services_whose_source_ranges_get_stricter(
 def test_migrate_knows_the_limit_on_source_ranges() -> None:
     script = (DEPLOY / "migration.sh").read_text("utf-8")
 
-    (limit,) = re.findall(r"_MAX_SOURCE_RANGES=(\d+)", script)
+    limits = re.findall(r"^_MAX_\w*SOURCE_RANGES=(\d+)", script, re.MULTILINE)
 
-    assert int(limit) <= MAX_SOURCE_RANGES
+    assert list(map(int, limits)) == [MAX_SOURCE_RANGES, MAX_FAMILY_SOURCE_RANGES]
 
 
 # kube-proxy's own probe and affinity ------------------------------------------------------------
