@@ -32,6 +32,9 @@ class Family(enum.Enum):
     V4 = "IPv4"
     V6 = "IPv6"
 
+    # Enum's own hash runs in Python, and a dump of conntrack looks up the family for each entry.
+    __hash__ = object.__hash__
+
     @classmethod
     def of(cls, ip: str) -> Family:
         """Return the family of a valid IP or CIDR. An ``ip:port`` is mistaken for IPv6."""
