@@ -7,6 +7,7 @@ import msgspec
 from agent.addresses import split_endpoint
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.nft.chain import MAX_COMMENT
+from agent.proxy.state.failures import OUTAGE_REASONS
 from agent.report.agent_status import FailingService
 from agent.text import pluralize, truncate
 from kubectl_onenth.reports.cluster_report import ClusterReport, assess
@@ -150,10 +151,8 @@ def top_report(
     )
     ports = _sum_ports(rows, service)
 
-    verdict = failing_verdict(failing)
-    if not verdict:
-        verdict = _verdict(ports, list(results), len(responses))
-    elif service:
+    verdict = failing_verdict(failing) or _verdict(ports, list(results), len(responses))
+    if service and any(row.reason in OUTAGE_REASONS for row in failing):
         verdict = "connections fail"  # the line starts with the Service's name
     if service and service.is_dns_only:
         verdict = "connections are not counted, because the Service has no cluster IP"

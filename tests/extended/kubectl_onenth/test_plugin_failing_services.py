@@ -107,6 +107,14 @@ def test_top_shows_only_the_failures_of_the_selected_service(cluster):
     assert "web2" not in output
 
 
+def test_top_does_not_blame_the_selected_service_for_a_call_to_a_wrong_port(cluster):
+    cluster.reset([node("a", failing("shop/web", "wrong_port"))], *web_objects())
+
+    output = kubectl_onenth(cluster, "top", "svc/web").stdout
+
+    assert output.startswith("shop/web: nothing serves calls to shop/web 80/TCP\n")
+
+
 def test_long_list_says_how_many_rows_it_leaves_out(cluster):
     cluster.reset([node("a", *(failing(f"shop/web-{number}") for number in range(30)))])
 
