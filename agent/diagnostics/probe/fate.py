@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from pyroute2 import IPRoute
 
 from agent.addresses import Family, is_loopback
-from agent.diagnostics.probe.model import Fate, Outcome
+from agent.diagnostics.probe.model import TAKEN, Fate, Outcome
 from agent.diagnostics.probe.packets import RST
 from agent.diagnostics.probe.table import CHECKPOINTS
 from agent.diagnostics.probe.trace import DROP, QUEUE, STOLEN
@@ -91,8 +91,7 @@ class FateReader:
         ``untranslated`` is the probe's destination if this node should have DNATed it.
         """
         if not request:
-            text = "taken before netfilter saw them, by eBPF or by an ingress or bridge rule"
-            return Fate(Outcome.UNSEEN, text)
+            return TAKEN
 
         last = request[-1]
         lacks_dnat = untranslated and untranslated.target.endpoint == last.headers.socket_address

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from agent.addresses import split_endpoint
-from agent.diagnostics.probe.model import Fate, Origin, Outcome, ProbeResult
+from agent.diagnostics.probe.model import TAKEN, Fate, Origin, Outcome, ProbeResult
 from agent.diagnostics.probe.plan import MAX_PROBES
 from agent.diagnostics.target import DestinationKind
 from agent.text import abbreviate_list, group_by
@@ -332,13 +332,19 @@ def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
 def suspected_outages(cells: Iterable[Cell]) -> list[Cell]:
     """Return the cells that suggest an outage, even if none proves it.
 
-    They are those of an address whose every probe failed, and those that lost full-size packets.
+    They are those of an address whose every probe failed, or vanished on one node before any rule
+    saw it, and those that lost full-size packets.
     """
-    tested = [c for c in cells if not (c.is_obsolete or c.fate.outcome is Outcome.UNSEEN)]
+    cells = [cell for cell in cells if not cell.is_obsolete]
+    tested = [cell for cell in cells if cell.fate.outcome is not Outcome.UNSEEN]
     suspects = [c for c in tested if c.fate.outcome is Outcome.TOO_LARGE and not c.is_excused]
     for group in group_by(tested, lambda cell: cell.path.destination).values():
         if all(cell.fate.has_failed and not cell.is_excused for cell in group):
             suspects += [cell for cell in group if cell.fate.outcome is not Outcome.TOO_LARGE]
+    for (_, destination), group in group_by(cells, lambda c: (c.node, c.path.destination)).items():
+        # Traffic to a pod's own IP needs no rule, so it may well bypass netfilter.
+        if destination.has_rules and all(cell.fate == TAKEN for cell in group):
+            suspects += group
     return suspects
 
 

@@ -197,6 +197,12 @@ class Fate(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.has_cause or self.outcome in symptoms
 
 
+#: The fate of a probe that left no trace on the node that sent it.
+TAKEN = Fate(
+    Outcome.UNSEEN, "taken before netfilter saw them, by eBPF or by an ingress or bridge rule"
+)
+
+
 class ProbeResult(msgspec.Struct, frozen=True):
     """The fate of the probe that ``node`` sent along a path. ``place`` is the node that saw it."""
 

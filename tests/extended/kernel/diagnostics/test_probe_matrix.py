@@ -134,7 +134,7 @@ SETUPS = [
         node_port_is_dropped_before_netfilter,
         "timeout",
         "6 of 9 paths pass; not known: from outside to node port 30080/tcp on n1: taken before",
-        0,
+        2,
         "svc/web --from=outside",
         FROM_OUTSIDE,
     ),
