@@ -193,7 +193,9 @@ class FailureReader(Worker):
         addresses = (port.protocol, ip, number), (port.protocol, "", number)  # or a node port
         if any(self.handovers.had_other_owner(each, port.service) for each in addresses):
             return None
-        if reason is Reason.NO_LOCAL_ENDPOINTS and ip != port.cluster_ip:
+        # A balancer can pick among nodes or IPs, but clients of the only IP can't go elsewhere.
+        has_no_choice = (ip,) in {(port.cluster_ip,), port.external_ips, port.load_balancer_ips}
+        if reason is Reason.NO_LOCAL_ENDPOINTS and not has_no_choice:
             reason = Reason.WRONG_NODE
         details = port.name, first_named(count.clients), first_named(count.endpoints)
         return Failure(port.service, f"{port.port}/{port.protocol.upper()}", reason, *details)

@@ -18,7 +18,7 @@ class Reason(enum.StrEnum):
     """Why a connection attempt failed. The values appear in metrics and JSON output."""
 
     NO_ENDPOINTS = "no_endpoints"
-    #: ``internalTrafficPolicy`` is Local, and all endpoints are on other nodes.
+    #: The traffic policy is Local, and all endpoints are on other nodes.
     NO_LOCAL_ENDPOINTS = "no_local_endpoints"
     #: The client got an RST or an ICMP error.
     REFUSED = "refused"
@@ -30,8 +30,8 @@ class Reason(enum.StrEnum):
     UNALLOCATED_IP = "unallocated_ip"
     #: The connection succeeded, but only after a retry.
     RECOVERED = "recovered"
-    #: ``externalTrafficPolicy`` is Local, and all endpoints are on other nodes. Many load balancers
-    #: find the right nodes by failing to connect to the others.
+    #: Like ``NO_LOCAL_ENDPOINTS``, but at a node port or one of several external addresses. Many
+    #: load balancers find the right nodes by failing to connect to the others.
     WRONG_NODE = "wrong_node"
 
 

@@ -173,6 +173,16 @@ def dead_node_behind_a_sticky_service_is_named(cluster: Cluster) -> None:
     assert cluster.fail_until_listed(service, "unanswered", call)["endpoints"] == [node.pods[0].ip]
 
 
+@scenario({"kind": "load-balancer"}, {"kind": "external-ip"})
+def only_ip_of_a_local_service_that_leads_to_the_wrong_node_is_an_outage(
+    cluster: Cluster, kind: str
+) -> None:
+    service = cluster.service(cluster.endpoints(1), externalTrafficPolicy="Local")
+    call = functools.partial(cluster.outcomes, service, 1, f"external {kind}", seconds=0.5)
+
+    assert cluster.fail_until_listed(service, "no_local_endpoints", call)["port"] == "80/TCP"
+
+
 @scenario()
 def frozen_server_is_named_once_its_accept_queue_is_full(cluster: Cluster) -> None:
     (pod,) = cluster.endpoints(1, accepts=False)
