@@ -199,6 +199,15 @@ def test_nothing_is_written_before_the_first_sync() -> None:
     assert harness.table.writes == []
 
 
+def test_new_service_cidrs_rewrite_the_table_without_reporting_drift(harness: Harness) -> None:
+    harness.destinations.service_cidrs = ("10.96.0.0/16",)
+    harness.syncer.update(DestinationsChanged(Family.V4, harness.destinations, ()))
+    harness.advance(60)
+
+    assert len(harness.table.writes) == 2
+    assert not any(event.drift for event in harness.events)
+
+
 def test_changes_write_only_elements_that_differ(harness: Harness) -> None:
     harness.put(A, B, C)
     assert harness.table.changes == 2
