@@ -1,13 +1,13 @@
 """The nftables implementation of ``InstalledRules``, which documents each method's contract."""
 
 import functools
+import ipaddress
 import re
 from typing import TYPE_CHECKING
 
-from agent.addresses import Family, canonical_addresses
+from agent.addresses import PROTOCOL_NUMBERS, Family, canonical_addresses
 from agent.errors import LeftoverError, ToolMissingError
 from agent.linux import nftables_netlink
-from agent.linux.nft.runner import NftRunner
 from agent.linux.nftables_netlink import active_table_handle, has_table
 from agent.linux.sysctl import routes_localnet
 from agent.nftables.kernel import calico, program
@@ -28,6 +28,7 @@ from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
+    from agent.addresses import SocketAddress
     from agent.linux.subprocess_runner import Runner
 
 #: The proxy that writes each table.
@@ -42,9 +43,7 @@ _VERDICT_MAPS = {
         "no-endpoint-nodeports",
     ),
 }
-#: Matches a verdict map key in nft output: ``10.96.0.1 . tcp . 443``, or ``tcp . 30080`` for a node
-#: port. Captures the IP (if any), the protocol and the port.
-_DESTINATION = re.compile(r"(?:([\da-f.:]+) \. )?\b(tcp|udp|sctp) \. (\d+)")
+_PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 #: An endpoint in a DNAT statement (``to IP:PORT``) or in a map value (``: IP . PORT``).
 _ENDPOINT_IP = re.compile(r" (?:to|:) \[?([\da-f.:]+)\]?(?::| \. )\d+")
 
@@ -79,17 +78,18 @@ class NftablesRules:
         )
 
     def installed_services(self, family: Family) -> InstalledServices:
-        """Read the Services from the verdict maps of onenth's and kube-proxy's tables."""
-        maps = "".join(
-            NftRunner(self._runner).output("list", "map", family.nft_name, table, name)
+        """Read the Services from the verdict maps of onenth's and kube-proxy's tables.
+
+        A repair waits for this, so it avoids nft, which starts over after every commit.
+        """
+        keys = (
+            key
             for table, names in _VERDICT_MAPS.items()
-            if has_table(family, table)
             for name in names
-            if nftables_netlink.set_keys(family, table, name, limit=1)
+            for key in nftables_netlink.set_keys(family, table, name)
         )
-        keys = _DESTINATION.findall(canonical_addresses(maps))
         return InstalledServices(
-            {(protocol, ip, int(port)) for ip, protocol, port in keys},
+            set(map(_destination, keys)),
             lambda _destinations: self._endpoint_ips(family),
         )
 
@@ -147,3 +147,9 @@ class NftablesRules:
             except ToolMissingError as error:
                 raise LeftoverError(f"cannot delete table ip {TABLE}: {error}") from error
         nftables_netlink.delete_table(family, name)
+
+
+def _destination(key: bytes) -> SocketAddress:
+    """Decode ``IP . protocol . port``, in fields padded to 4 bytes. A node port has no IP."""
+    ip = str(ipaddress.ip_address(key[:-8])) if key[:-8] else ""
+    return _PROTOCOLS.get(key[-8], ""), ip, int.from_bytes(key[-4:-2])

@@ -12,6 +12,7 @@ from agent.addresses import Family
 from agent.errors import ReadError
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
+from agent.nftables.installed_rules import NftablesRules
 from agent.nftables.kernel.program import Nft
 from agent.nftables.rules.table_content import DesiredTable
 from agent.nftables.sync.audit import find_drift
@@ -158,6 +159,16 @@ def test_an_audit_counts_if_the_listing_cannot_finish(namespace, ruleset):
 
     with mock.patch("agent.nftables.kernel.program.list_table", side_effect=ReadError("timed out")):
         assert [drift.chain for drift in namespace.call(audit, syncer)] == ["services"]
+
+
+def test_a_repair_finds_the_old_addresses_without_nft(namespace, ruleset):
+    """Beside a busy neighbor, nft might never finish."""
+    with_web(namespace, ruleset)
+    rules = NftablesRules(mock.Mock(**{"run.side_effect": AssertionError}))
+
+    installed = namespace.call(rules.installed_services, Family.V4)
+
+    assert installed.destinations == {("tcp", "10.96.0.1", 80)}
 
 
 def test_a_changed_hash_seed_is_attributed_to_its_service(namespace: Namespace) -> None:
