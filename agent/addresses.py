@@ -13,12 +13,9 @@ import enum
 import functools
 import ipaddress
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: The transport protocols, with their IANA protocol numbers.
 PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}

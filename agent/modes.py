@@ -7,24 +7,18 @@ A new mode also needs its defaults in ``agent.proxy.config.settings``: see ``MOD
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from agent.addresses import Family
 from agent.linux.nftables_netlink import has_table
-from agent.proxy.installed_rules import InstalledServices
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.config.settings import Config
+from agent.proxy.installed_rules import InstalledRules, InstalledServices
 from agent.proxy.iptables.installed_rules import IptablesRules
 from agent.proxy.iptables.mode import IptablesMode
-from agent.proxy.state.model import GUARD_TABLE, KUBE_PROXY_TABLE, NFTABLES_MODE_TABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
-    from agent.proxy.installed_rules import InstalledRules
-    from agent.proxy.mode import ProxyMode
-    from agent.proxy.state.model import Proxy
-    from agent.proxy.sync.takeover import CleanupResult, Leftover
+from agent.proxy.mode import ProxyMode
+from agent.proxy.state.model import GUARD_TABLE, KUBE_PROXY_TABLE, NFTABLES_MODE_TABLE, Proxy
+from agent.proxy.sync.takeover import CleanupResult, Leftover
 
 
 def _nftables_mode(_config: Config, runner: Runner) -> ProxyMode:

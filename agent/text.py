@@ -3,11 +3,7 @@
 import json
 import re
 import textwrap
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 WIDTH = 80
 MAX_NAMES = 3

@@ -7,8 +7,8 @@ import functools
 import os
 import sys
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.diagnostics.testbed import namespaces
 from agent.proxy.iptables.kernel.backend_choice import Backend
@@ -37,13 +37,8 @@ from bench.cases import (
 )
 from bench.harness import figures
 from bench.harness.empty_testbed import tool
-from bench.harness.scale import FULL, QUICK
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from bench.harness.figures import Figure
-    from bench.harness.scale import Scale
+from bench.harness.figures import Figure
+from bench.harness.scale import FULL, QUICK, Scale
 
 #: Benchmarks by name, in run order.
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {

@@ -5,17 +5,13 @@ the sections of docs/README.md become the navigation.
 """
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from docutils import nodes
 from sphinx.addnodes import download_reference
+from sphinx.application import Sphinx
 from sphinx.highlighting import PygmentsBridge
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from sphinx.application import Sphinx
 
 project = html_title = "onenth"
 extensions = ["myst_parser", "sphinx_copybutton"]

@@ -8,8 +8,8 @@ saved in the ``--artifacts`` directory.
 import contextlib
 import functools
 import re
+from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,6 +18,7 @@ from e2e.framework.artifacts import collect
 from e2e.framework.cluster import Cluster
 from e2e.framework.docker import IMAGE, Docker, docker_running
 from e2e.framework.haproxy import haproxy
+from e2e.framework.host import Family, Host
 from e2e.framework.kube_proxy import kube_proxy
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.manifests import agent_objects
@@ -25,11 +26,6 @@ from e2e.framework.migration import Observer, Operator
 from e2e.providers.kind import KindCluster, NodeSetup
 from e2e.providers.minikube import MinikubeCluster
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
-
-    from e2e.framework.host import Family, Host
 
 HERE = Path(__file__).parent
 #: These modules are slow or need internet access, so they only run if named on the command line.

@@ -1,24 +1,18 @@
 """Traffic survives agent crashes, restarts and upgrades, and the agent repairs flushed rules."""
 
 import re
-from typing import TYPE_CHECKING
 
 import pytest
 
 from e2e.framework.agents import samples
-from e2e.framework.host import host_port
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Family, Host, host_port
 from e2e.framework.rules import TOOLS, backend, save, wait_programmed
-from e2e.framework.services import expose
+from e2e.framework.services import Service, expose
 from e2e.framework.shell import wait_equal, wait_for
 from e2e.framework.traffic import assert_no_failures, connect, load
-from e2e.framework.workloads import PORT
+from e2e.framework.workloads import PORT, Workload
 from tests.support.netns.running import WRITE_STAMP
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Family, Host
-    from e2e.framework.services import Service
-    from e2e.framework.workloads import Workload
 
 
 @pytest.fixture(scope="module", name="web")

@@ -2,18 +2,14 @@
 
 import re
 import subprocess
-from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.cluster import CONTROL_PLANE
+from e2e.framework.cluster import CONTROL_PLANE, Cluster
+from e2e.framework.docker import Docker
 from e2e.framework.shell import run
 from e2e.providers.kind import KindCluster
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.docker import Docker
 
 FOCUS = r"\[sig-network\] (Services|Conntrack|KubeProxy|Networking Granular Checks: Services)"
 #: These tests need SSH access to the nodes, a cluster of their own, SCTP, or a feature gate.

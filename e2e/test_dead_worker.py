@@ -7,23 +7,18 @@ runs twice, with the workers swapping roles.
 
 import json
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
+from e2e.framework.cluster import Cluster
 from e2e.framework.connection_streams import LONG_TIMEOUT, RATE, SHORT_TIMEOUT, streams_from
-from e2e.framework.host import by_family
+from e2e.framework.host import Host, by_family
 from e2e.framework.kubectl import NAMESPACE, SYSTEM, container_id
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.workloads import Workload, placement
 from e2e.providers.kind import KindCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Host
 
 #: The number of pods in each Deployment under test.
 REPLICAS = {"two": 2, "three": 3, "guarded": 2, "coredns": 2}

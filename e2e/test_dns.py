@@ -1,18 +1,14 @@
 """DNS over UDP keeps working while the CoreDNS pods are replaced."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Family, Host
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import ServicePort, expose
 from e2e.framework.traffic import assert_no_failures, resolve
 from e2e.framework.workloads import Workload
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Family, Host
 
 
 @pytest.fixture(scope="module", name="clients")

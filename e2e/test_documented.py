@@ -10,15 +10,12 @@ minikube tests avoid such conflicts by creating a new profile.
 
 import os
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from e2e.framework.docs_runner import DocsRunner, MinikubeDocsRunner
 from e2e.framework.scenarios import KIND_SCENARIOS, MINIKUBE_SCENARIOS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture(scope="module", name="kind")

@@ -2,21 +2,17 @@
 
 import os
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
+from e2e.framework.cluster import Cluster
 from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run
 from e2e.framework.workloads import Workload
 from tests.support import programs
 from tests.support.deploy.doc_commands import SEE_IT_WORK
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.cluster import Cluster
 
 
 @pytest.fixture(name="web")

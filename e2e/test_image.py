@@ -3,7 +3,8 @@
 import json
 import os
 import uuid
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -16,10 +17,6 @@ from e2e.framework.shell import run, wait_equal, wait_for
 from tests.support.deploy import helm
 from tests.support.fakes.certificates import write_accepted, write_rejected
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 _MEGABYTE = 1_000_000
 _MANIFEST = """

@@ -1,14 +1,10 @@
 """Run the commands in docs/migrate.md under continuous traffic."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from e2e.framework.cluster import Cluster
+from e2e.framework.migration import Observer, Operator
 from tests.support.deploy.guides import Section
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.migration import Observer, Operator
 
 
 @pytest.mark.parametrize("mode", ["iptables"])

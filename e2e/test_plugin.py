@@ -4,29 +4,23 @@ import contextlib
 import dataclasses
 import json
 import re
-from typing import TYPE_CHECKING
+import subprocess
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import pytest
 import yaml
 
-from e2e.framework.kubectl import NAMESPACE
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Host
+from e2e.framework.kubectl import NAMESPACE, Object
 from e2e.framework.rules import wait_programmed
-from e2e.framework.services import ServicePort, expose
+from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import run, wait_for
 from e2e.framework.traffic import connect
 from e2e.framework.workloads import PORT
 from tests.support.kubectl_onenth.plugin import install_plugin
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Host
-    from e2e.framework.kubectl import Object
-    from e2e.framework.services import Service
 
 FIREWALL = f"""
 table inet e2e-firewall {{

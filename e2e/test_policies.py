@@ -1,19 +1,16 @@
 """Test ``internalTrafficPolicy``, ``externalTrafficPolicy`` and health check node ports."""
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Family, Host
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
 from e2e.framework.shell import wait_equal
 from e2e.framework.traffic import connect
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Family, Host
-    from e2e.framework.workloads import Workload
+from e2e.framework.workloads import Workload
 
 
 @pytest.fixture(scope="module", name="local")

@@ -1,22 +1,17 @@
 """Basic Service behavior on a real cluster, and the diagnostic commands in the agent's pod."""
 
 import re
-from typing import TYPE_CHECKING
 
 import pytest
 
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Family, Host
 from e2e.framework.rules import nftables_table, wait_programmed
-from e2e.framework.services import ServicePort, expose
+from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import wait_equal
-from e2e.framework.traffic import connect
+from e2e.framework.traffic import Tally, connect
+from e2e.framework.workloads import Workload
 from e2e.providers.kind import KindCluster
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Family, Host
-    from e2e.framework.services import Service
-    from e2e.framework.traffic import Tally
-    from e2e.framework.workloads import Workload
 
 #: COUNT connections are spread over three pods. Each pod's share may differ from COUNT / 3 by up to
 #: TOLERANCE, which is five standard deviations.

@@ -8,11 +8,8 @@ A path may leave out its first directories, as ``sync/drift.py`` does.
 import re
 import subprocess
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 #: Files of these types, and the Makefile, have docs or comments.
 _CITING = ("*.md", "*.py", "*.sh", "*.toml", "*.yaml", "*.yml", "Makefile", "Dockerfile")

@@ -3,7 +3,7 @@
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import click
 
@@ -11,19 +11,19 @@ from agent.addresses import parse_ip
 from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, version_option
 from agent.cli.main import KubectlGroup
 from agent.diagnostics.probe.model import MAX_CONNECTIONS
-from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
+from agent.diagnostics.target import PROTOCOLS, ExplainTarget, TargetError, parse_target
 from agent.proxy.cluster.objects import Key
 from kubectl_onenth import node_commands
 from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
 from kubectl_onenth.explain.facts import ExplainRequest
 from kubectl_onenth.explain.steps import explain_target
-from kubectl_onenth.options import all_namespaces_option, all_nodes_option, cluster_options
-from kubectl_onenth.reports.cluster_report import OverallResult
-
-if TYPE_CHECKING:
-    from agent.diagnostics.target import ExplainTarget
-    from kubectl_onenth.options import Invocation
-    from kubectl_onenth.reports.cluster_report import ClusterReport
+from kubectl_onenth.options import (
+    Invocation,
+    all_namespaces_option,
+    all_nodes_option,
+    cluster_options,
+)
+from kubectl_onenth.reports.cluster_report import ClusterReport, OverallResult
 
 #: ``top`` lists the nodes again after this long, plus some time for each, as the list costs more.
 _NODE_LIST_SECONDS = 15.0

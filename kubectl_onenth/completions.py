@@ -5,22 +5,20 @@ per line, followed by a Cobra completion directive:
 https://github.com/kubernetes/sample-cli-plugin#shell-completion
 """
 
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+import click
 from click.shell_completion import ShellComplete
 
 from agent.errors import InspectionError
+from agent.proxy.cluster.objects import Service
 from agent.text import printable
+from kubectl_onenth.objects.nodes import NodeObject
+from kubectl_onenth.objects.pod_object import PodObject
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    import click
-
-    from agent.proxy.cluster.objects import Service
     from kubectl_onenth.api.cluster_client import ClusterClient
-    from kubectl_onenth.objects.nodes import NodeObject
-    from kubectl_onenth.objects.pod_object import PodObject
 
 #: Cobra directives that tell the shell whether to fall back to completing file names.
 _WITH_FILES = ":0"

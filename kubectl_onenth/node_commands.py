@@ -7,6 +7,7 @@ one failure is due to missing permissions or a version mismatch.
 
 import contextlib
 import functools
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from agent.errors import InspectionError
@@ -15,20 +16,14 @@ from kubectl_onenth.objects.network_policies import Direction
 from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand, take_sample
 from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.reports.failing_services import ClientNames
-from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
-from kubectl_onenth.reports.status_report import NodeStatus, status_report
-from kubectl_onenth.reports.top_report import NodeConnections, top_report
-from kubectl_onenth.reports.verify_report import decode_verification, verify_report
+from kubectl_onenth.reports.responses import CommandOutput, NoResponse, NoResponseCause, decode_json
+from kubectl_onenth.reports.status_report import NodeStatus, StatusReport, status_report
+from kubectl_onenth.reports.top_report import NodeConnections, TopReport, top_report
+from kubectl_onenth.reports.verify_report import VerifyReport, decode_verification, verify_report
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
     from kubectl_onenth.api.agent_runner import AgentRunner
     from kubectl_onenth.api.cluster_client import ClusterClient
-    from kubectl_onenth.reports.responses import CommandOutput
-    from kubectl_onenth.reports.status_report import StatusReport
-    from kubectl_onenth.reports.top_report import TopReport
-    from kubectl_onenth.reports.verify_report import VerifyReport
 
 
 JSON = "--output=json"

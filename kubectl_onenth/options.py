@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -10,14 +11,11 @@ from agent.cli.common import EXIT_CANNOT_INSPECT, Failure, Seconds
 from agent.errors import InspectionError
 from agent.text import printable, wrap_paragraph
 from kubectl_onenth.completions import complete_nodes
-from kubectl_onenth.objects.nodes import MAX_NODES, nodes_to_check
+from kubectl_onenth.objects.nodes import MAX_NODES, ClusterNode, nodes_to_check
 from kubectl_onenth.terminal import TEXT_FORMATS, Terminal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from kubectl_onenth.api.agent_runner import AgentRunner
-    from kubectl_onenth.objects.nodes import ClusterNode
 
 #: ``--request-timeout 0`` means "no timeout", which is approximated by one day.
 _ONE_DAY_SECONDS = 86_400.0

@@ -6,7 +6,7 @@ Every line of a text report or warning is therefore sanitized with ``printable``
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 from rich.console import Console
@@ -16,13 +16,8 @@ from rich.text import Text
 
 from agent.cli.common import print_result
 from agent.text import printable
+from kubectl_onenth.reports.cluster_report import ClusterReport
 from kubectl_onenth.reports.lines import Line
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from kubectl_onenth.reports.cluster_report import ClusterReport
-
 
 TEXT_FORMATS = ("text", "wide")
 

@@ -1,6 +1,6 @@
 """``onenth cleanup``: remove the rules that onenth or kube-proxy created, in any proxy mode."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import click
 
@@ -10,13 +10,9 @@ from agent.migration import rollback
 from agent.migration.cleanup import clean
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, kube_proxy_is_running
 from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.proxy.sync.takeover import CleanupResult
 from agent.report.agent_socket import agent_is_running
 from agent.text import wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.sync.takeover import CleanupResult
 
 
 @click.command

@@ -3,7 +3,8 @@
 import contextlib
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import click
 import yaml
@@ -12,10 +13,6 @@ from agent.build import build_version
 from agent.errors import InspectionError, KernelError
 from agent.proxy.config.value_types import parse_duration
 from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
 
 EXIT_RUNTIME_ERROR = 1
 EXIT_USAGE = 2

@@ -1,16 +1,11 @@
 """``onenth config``: print the effective configuration."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from agent.cli.common import output_option, print_result
 from agent.cli.node_settings import resolve_node_config
 from agent.proxy.config.grouped_help import GroupedHelpCommand
-from agent.proxy.config.loader import settings_options
-
-if TYPE_CHECKING:
-    from agent.proxy.config.loader import LoadedConfig
+from agent.proxy.config.loader import LoadedConfig, settings_options
 
 
 @click.command(cls=GroupedHelpCommand)

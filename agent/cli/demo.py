@@ -15,8 +15,8 @@ import signal
 import socket
 import tempfile
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import yaml
@@ -33,9 +33,6 @@ from agent.proxy.cluster.objects import ANNOTATION_FAILOVER
 from agent.proxy.config.click_options import ENV_PREFIX
 from agent.report.http.local_http import LocalHttpError, fetch
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 CLUSTER_IP = "10.96.0.10"
 PORT = 80

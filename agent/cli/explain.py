@@ -2,7 +2,7 @@
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 
 import click
 import msgspec
@@ -18,26 +18,18 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.diagnostics.explain import NoRulesError, explain_target
-from agent.diagnostics.node_matrix import destination_of
+from agent.diagnostics.explain import Explanation, NoRulesError, PortRules, explain_target
+from agent.diagnostics.node_matrix import Traffic, destination_of
 from agent.diagnostics.probe import judge
 from agent.diagnostics.probe.model import MAX_CONNECTIONS
-from agent.diagnostics.programmed import Absence
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import PROTOCOLS, TargetError, describe_left_out, parse_target
 from agent.errors import KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
-from agent.proxy.config.loader import settings_options
+from agent.proxy.config.loader import LoadedConfig, settings_options
 from agent.text import abbreviate_list, group_by, pluralize, unique, wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from agent.diagnostics.explain import Explanation, PortRules
-    from agent.diagnostics.node_matrix import Traffic
-    from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.proxy.config.loader import LoadedConfig
 
 _ONLY_RULES = "Nothing was sent. Add --connect to see what happens to real packets."
 _NOT_CHECKED = "Not checked: DNS, rules inside pods, responses, and the MTU for UDP."

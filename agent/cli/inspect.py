@@ -2,7 +2,6 @@
 
 import base64
 import zlib
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -11,10 +10,7 @@ from agent.cli.common import exit_on_read_error
 from agent.diagnostics.inspection import inspect_node
 from agent.diagnostics.node_report import NodeRequest
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.proxy.config.loader import settings_options
-
-if TYPE_CHECKING:
-    from agent.proxy.config.loader import LoadedConfig
+from agent.proxy.config.loader import LoadedConfig, settings_options
 
 
 @click.command(hidden=True)

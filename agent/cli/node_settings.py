@@ -1,12 +1,8 @@
 """Configuration for commands that must pick the same proxy mode as this node's agent."""
 
-from typing import TYPE_CHECKING
-
 from agent.cli.common import print_notes
 from agent.migration.mode_choice import choose_mode
-
-if TYPE_CHECKING:
-    from agent.proxy.config.loader import LoadedConfig
+from agent.proxy.config.loader import LoadedConfig
 
 
 def resolve_node_config(loaded: LoadedConfig) -> LoadedConfig:

@@ -3,26 +3,20 @@
 The target node doesn't have to exist, so flags describe its addresses and kernel features.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import click
 
 from agent.addresses import Family
 from agent.cli.common import EXIT_RUNTIME_ERROR, EXIT_USAGE, Failure, family_option
 from agent.cli.node_settings import resolve_node_config
-from agent.diagnostics.render import render_manifests
+from agent.diagnostics.render import ManifestReport, render_manifests
 from agent.errors import InspectionError
 from agent.proxy.cluster.objects import LABEL_ZONE
 from agent.proxy.config.grouped_help import GroupedHelpCommand
-from agent.proxy.config.loader import settings_options
+from agent.proxy.config.loader import LoadedConfig, settings_options
 from agent.proxy.state.node import KernelFacts
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.render import ManifestReport
-    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command(cls=GroupedHelpCommand)

@@ -1,7 +1,7 @@
 """``onenth run``: start the agent, or handle a one-shot kube-proxy flag such as ``--cleanup``."""
 
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import yaml
@@ -21,12 +21,7 @@ from agent.daemon import agent
 from agent.errors import HostError, KernelError
 from agent.proxy.config.grouped_help import GroupedHelpCommand
 from agent.proxy.config.kube_proxy_flags import ACTION_FLAGS
-from agent.proxy.config.loader import settings_options
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.proxy.config.loader import LoadedConfig
+from agent.proxy.config.loader import LoadedConfig, settings_options
 
 
 @click.command(cls=GroupedHelpCommand, params=list(ACTION_FLAGS))

@@ -2,7 +2,7 @@
 
 import http
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 import click
 import msgspec
@@ -15,7 +15,7 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.proxy.config.loader import settings_options
+from agent.proxy.config.loader import LoadedConfig, settings_options
 from agent.report.agent_status import (
     UNANSWERED_ADVICE,
     FamilyStatus,
@@ -27,11 +27,6 @@ from agent.report.agent_status import (
 from agent.report.http.local_http import LocalHttpError, fetch
 from agent.report.status_client import agent_url, decode, fetch_status
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from agent.proxy.config.loader import LoadedConfig
 
 #: Long lists, such as those of events and node names, are truncated to this many items.
 _MAX_SHOWN = 5

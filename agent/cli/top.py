@@ -8,7 +8,8 @@ import os
 import shutil
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import click
 import msgspec
@@ -30,15 +31,11 @@ from agent.cli.common import (
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.top.meter import ConnectionMeter, Reading
+from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
+from agent.report.agent_status import FailingService
 from agent.text import in_namespace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.diagnostics.top.statistics import EndpointRow, Row
-    from agent.report.agent_status import FailingService
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
     "rate": lambda row: (-row.per_second, -row.total, row.service),

@@ -1,7 +1,7 @@
 """``onenth verify``: have the agent audit its rules, and report each problem as a finding."""
 
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 import click
 import msgspec
@@ -22,14 +22,9 @@ from agent.diagnostics.firewalls import add_probes
 from agent.diagnostics.verify import FamilySummary, Verification, verify_node
 from agent.errors import InspectionError
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.proxy.config.loader import settings_options
+from agent.proxy.config.loader import LoadedConfig, settings_options
+from agent.report.checks.findings import Finding
 from agent.text import abbreviate_list, group_by, in_namespace, pluralize, wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.proxy.config.loader import LoadedConfig
-    from agent.report.checks.findings import Finding
 
 
 def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:

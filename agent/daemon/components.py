@@ -2,11 +2,15 @@
 
 import contextlib
 import functools
+import socket
 import time
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
+from agent.daemon.event_queue import EventQueue
 from agent.daemon.failover import Failover, make_failover
 from agent.daemon.full_audit import FullAudit
+from agent.daemon.preflight import PreparedNode
 from agent.daemon.reporting import Reporting, health_timeout
 from agent.daemon.shutdown import CancellableRunner, Signals
 from agent.daemon.watchdog import Watchdog
@@ -25,6 +29,7 @@ from agent.proxy.state.endpoint_slices import PendingTriggerTimes
 from agent.proxy.state.node import NodeInfo, node_config
 from agent.proxy.state.store import Store
 from agent.proxy.sync.controller import Controller
+from agent.proxy.sync.events import Observer, SyncEvent
 from agent.proxy.sync.family_loop import FamilyLoop
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
@@ -32,13 +37,7 @@ from agent.proxy.sync.takeover import Takeover
 from agent.report.checks.settings_check import KernelCheck
 
 if TYPE_CHECKING:
-    import socket
-
-    from agent.addresses import Family
-    from agent.daemon.event_queue import EventQueue
-    from agent.daemon.preflight import PreparedNode
     from agent.proxy.cluster.client import Client
-    from agent.proxy.sync.events import Observer, SyncEvent
 
 #: The minimum timeout for the watchdog that detects a hung main loop. The timeout otherwise scales
 #: with the sync period, which can be very short.

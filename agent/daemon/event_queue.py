@@ -10,15 +10,12 @@ import queue
 import threading
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent import monotonic
 from agent.proxy.cluster.objects import Key, Kind, key_of
 from agent.proxy.cluster.source import Deleted, Event, ListReplaced, ObjectRejected, Upserted
 from agent.proxy.sync.events import WorkerEvent
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Time limit for handling one batch of events, so that a steady stream can't starve syncs.
 _MAX_BATCH_SECONDS = 1.0

@@ -6,31 +6,24 @@ worked. Requests that arrive during an audit share the next one.
 """
 
 import math
+import socket
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.addresses import Family
+from agent.daemon.failover import Failover
 from agent.errors import KernelError, ReadError
 from agent.linux.subprocess_runner import cpu_seconds_with_children
-from agent.proxy.sync.controller import STEP_PERIOD
+from agent.proxy.sync.controller import STEP_PERIOD, Controller
+from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_loop import FamilyLoop
 from agent.report import agent_socket
 from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
-from agent.report.checks.findings import repeated_findings
-from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS
-
-if TYPE_CHECKING:
-    import socket
-
-    from agent.addresses import Family
-    from agent.daemon.failover import Failover
-    from agent.proxy.sync.controller import Controller
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.family_loop import FamilyLoop
-    from agent.report.checks.findings import Finding
-    from agent.report.checks.settings_check import KernelCheck
+from agent.report.checks.findings import Finding, repeated_findings
+from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS, KernelCheck
 
 #: A task that yields the seconds to pause after each slice, and returns a result.
 type _Sliced[T] = Generator[float, None, T]

@@ -11,19 +11,16 @@ stop working without anyone noticing.
 import contextlib
 import threading
 import time
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent import logs
+from agent.daemon.components import Components
+from agent.daemon.event_queue import EventQueue
 from agent.daemon.shutdown import Signals, StoppedError
+from agent.proxy.config.loader import FileWatch
 from agent.proxy.sync.controller import STEP_PERIOD
 from agent.report.http.http_server import BindError
-
-if TYPE_CHECKING:
-    from agent.daemon.components import Components
-    from agent.daemon.event_queue import EventQueue
-    from agent.proxy.config.loader import FileWatch
 
 log = logs.get()
 

@@ -1,8 +1,8 @@
 """Startup checks and kernel setup that run before the agent writes any Service rules."""
 
 import time
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import Family
@@ -17,17 +17,11 @@ from agent.linux.sysctl import (
 )
 from agent.migration import mode_differences
 from agent.modes import configured_mode
-from agent.proxy.config.settings import node_settings
+from agent.proxy.config.settings import Config, node_settings
 from agent.proxy.kernel_facts import FactsReader
+from agent.proxy.mode import Capabilities, ProxyMode
 from agent.proxy.prepare_node import prepare_node
-from agent.proxy.state.node import NODE_PORTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping
-
-    from agent.proxy.config.settings import Config
-    from agent.proxy.mode import Capabilities, ProxyMode
-    from agent.proxy.state.node import KernelFacts, NodeSettings
+from agent.proxy.state.node import NODE_PORTS, KernelFacts, NodeSettings
 
 log = logs.get()
 

@@ -1,21 +1,27 @@
 """Build the components that report on the agent: metrics, health checks, status and Events."""
 
+import contextlib
 import functools
 import os
 import platform
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent import logs
+from agent.addresses import Family
 from agent.build import build_version
+from agent.daemon.preflight import PreparedNode
+from agent.daemon.watchdog import Watchdog
 from agent.linux.capabilities import missing_capabilities
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.sysctl import TCP_BE_LIBERAL, read_int
 from agent.modes import installed_rules
 from agent.proxy.cluster.event_recorder import EventRecorder
-from agent.proxy.config.settings import metrics_name_services
+from agent.proxy.config.settings import Config, metrics_name_services
 from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.store import Store
 from agent.report import agent_socket
 from agent.report.agent_status import status_address
 from agent.report.audit_report import AgentReport, FamilyAudit
@@ -34,15 +40,7 @@ from agent.report.watch_metrics import WatchMetrics
 from agent.text import truncate
 
 if TYPE_CHECKING:
-    import contextlib
-    from collections.abc import Iterator
-
-    from agent.addresses import Family
-    from agent.daemon.preflight import PreparedNode
-    from agent.daemon.watchdog import Watchdog
     from agent.proxy.cluster.client import Client
-    from agent.proxy.config.settings import Config
-    from agent.proxy.state.store import Store
 
 #: The metrics server's timeout. It is generous because the status page reads every Service's rules.
 _RESPONSE_TIMEOUT_SECONDS = 60.0

@@ -2,14 +2,9 @@
 
 import contextlib
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
-from agent.linux.subprocess_runner import SubprocessRunner
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.linux.subprocess_runner import ToolResult
+from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 
 
 class Signals:

@@ -5,7 +5,7 @@ have, or whether a NetworkPolicy is why another node's pod doesn't reply. The ku
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -18,22 +18,16 @@ from agent.diagnostics.node_report import NodeReport, NodeRequest
 from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.model import Origin, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
-from agent.diagnostics.readers.reader import detect_reader
-from agent.diagnostics.target import Destination, DestinationKind, matching_ports
+from agent.diagnostics.readers.reader import RuleReader, detect_reader
+from agent.diagnostics.target import Destination, DestinationKind, ExplainTarget, matching_ports
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.errors import InspectionError
 from agent.linux.nft.chain import MAX_COMMENT
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import list_node_addresses
 from agent.report.checks.findings import Finding, repeated_findings
 from agent.text import group_by, unique
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from agent.diagnostics.readers.reader import RuleReader
-    from agent.diagnostics.target import ExplainTarget
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
 
 
 class NoRulesError(Exception):

@@ -4,32 +4,26 @@ It uses the same clients and the same judge as ``explain``, and adds probes from
 """
 
 import ipaddress
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from pyroute2 import IPRoute
 
 from agent.addresses import Family, bracketed, contains, split_endpoint
 from agent.diagnostics.node_matrix import NodeMatrix, destination_of, local_pods
-from agent.diagnostics.probe.judge import Verdict, suspected_outages
+from agent.diagnostics.probe.judge import Cell, Verdict, suspected_outages
 from agent.diagnostics.probe.model import Origin, Outcome, Path, Source, SuspectAddress
-from agent.diagnostics.programmed import Absence
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import Destination
+from agent.diagnostics.verify import Verification
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes
 from agent.linux.routes import source_ip_for
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.config.settings import Config
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.checks.pod_routes import routes_via_other_nodes
 from agent.text import abbreviate_list, group_by, unique
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.diagnostics.probe.judge import Cell
-    from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.diagnostics.verify import Verification
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
 
 #: How many cluster IPs, and how many node ports or external IPs, to probe in each IP family.
 _SAMPLE_SIZE = 3

@@ -1,24 +1,20 @@
 """Find out why a Service's external IP or load balancer IP isn't served on this node."""
 
 import functools
-from typing import TYPE_CHECKING
 
+from agent.addresses import Family
+from agent.diagnostics.target import Destination
 from agent.proxy.cluster.objects import Kind
-from agent.proxy.config.settings import address_policy
+from agent.proxy.config.settings import Config, address_policy
 from agent.proxy.state.external_addresses import (
     EXTERNAL_IP,
     LOAD_BALANCER_IP,
     IgnoredAddress,
     is_allowed,
 )
+from agent.report.agent_status import InvalidObject
 from agent.report.http.local_http import LocalHttpError
 from agent.report.status_client import decode, fetch_status
-
-if TYPE_CHECKING:
-    from agent.addresses import Family
-    from agent.diagnostics.target import Destination
-    from agent.proxy.config.settings import Config
-    from agent.report.agent_status import InvalidObject
 
 _TIMEOUT_SECONDS = 3
 

@@ -2,33 +2,39 @@
 
 import itertools
 import time
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, contains, parse_cidr, split_endpoint
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
-from agent.diagnostics.node_report import NodeReport
+from agent.diagnostics.node_report import NodeReport, NodeRequest
 from agent.diagnostics.probe.connect import connect
 from agent.diagnostics.probe.model import (
     MAX_ENDPOINTS,
+    Connection,
     ConnectResult,
     Fate,
     Origin,
     Outcome,
+    Probe,
     ProbeReport,
+    Source,
 )
 from agent.diagnostics.probe.prober import send_probes
-from agent.diagnostics.programmed import Absence
-from agent.diagnostics.readers.reader import detect_reader
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
+from agent.diagnostics.readers.reader import RuleReader, detect_reader
 from agent.diagnostics.target import ConnectTarget, DestinationKind
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.linux.interface_addresses import has_interface
 from agent.linux.pod_links import port_without_hairpin
 from agent.linux.routes import egress_interface, egress_interfaces, source_ip_for
+from agent.linux.subprocess_runner import Runner
 from agent.linux.sysctl import read_int
+from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import CILIUM_INTERFACE, list_node_addresses
+from agent.proxy.state.external_addresses import IgnoredAddress
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.checks.kernel_settings import (
     BRIDGE_SETTINGS,
@@ -37,17 +43,6 @@ from agent.report.checks.kernel_settings import (
 )
 from agent.report.checks.pod_routes import check_pod_routes
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.diagnostics.node_report import NodeRequest
-    from agent.diagnostics.probe.model import Connection, Probe, Source
-    from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.diagnostics.readers.reader import RuleReader
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
-    from agent.proxy.state.external_addresses import IgnoredAddress
 
 #: The datapath that Open vSwitch creates in the kernel.
 _OVS_INTERFACE = "ovs-system"

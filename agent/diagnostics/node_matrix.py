@@ -5,7 +5,8 @@ listens for the probes.
 """
 
 import dataclasses
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,23 +15,26 @@ from agent.diagnostics.inspection import send_traffic
 from agent.diagnostics.node_report import NodeRequest
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow
-from agent.diagnostics.probe.model import MAX_CONNECTIONS, MAX_ENDPOINTS, Batch, Connection, Origin
-from agent.diagnostics.programmed import Absence
+from agent.diagnostics.probe.model import (
+    MAX_CONNECTIONS,
+    MAX_ENDPOINTS,
+    Batch,
+    Connection,
+    Origin,
+    Path,
+    ProbeResult,
+    Source,
+)
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
 from agent.linux.pod_links import pod_interfaces, pod_networks
 from agent.linux.route_table import list_routes
 from agent.linux.routes import egress_interfaces
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import list_node_addresses
 from agent.text import group_by, unique
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.diagnostics.probe.model import Path, ProbeResult, Source
-    from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
 
 #: This node's name in the results.
 _HERE = "this node"

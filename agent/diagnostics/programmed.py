@@ -5,15 +5,13 @@ from 0) matches 1/(n-i) of the connections that reach it.
 """
 
 import enum
+from collections.abc import Iterable
 from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from agent.proxy.state.model import Algorithm
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Absence(enum.StrEnum):

@@ -6,16 +6,13 @@ destinations.
 
 import enum
 import re
-from typing import TYPE_CHECKING, NamedTuple, Self
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Self
 
 import msgspec
 
 from agent.addresses import Family, bracketed, parse_ip, split_endpoint
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
 
 _NAME = r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?"
 _SERVICE = re.compile(rf"{_NAME}/{_NAME}(:[a-z0-9-]+)?")

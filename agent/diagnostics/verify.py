@@ -4,7 +4,7 @@ The agent repairs any drift that it finds, and also checks sysctls and routes. T
 reply into findings, which make the command fail, and looks for leftovers.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -17,19 +17,13 @@ from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_leftovers
 from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
+from agent.proxy.sync.drift import Drift
 from agent.report.agent_socket import ask_agent
-from agent.report.agent_status import UnservedPart
-from agent.report.audit_report import AgentReport
+from agent.report.agent_status import ActiveCondition, FamilyStatus, UnservedPart
+from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from agent.proxy.sync.drift import Drift
-    from agent.report.agent_status import ActiveCondition, FamilyStatus
-    from agent.report.audit_report import FamilyAudit, TableAudit
 
 #: Describes each value of ``Drift.what``.
 _DRIFT_TEXTS = {

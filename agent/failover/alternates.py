@@ -14,16 +14,12 @@ when a connection is refused, and expect it to hold the same endpoint when the c
 """
 
 import zlib
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from agent.failover import sets
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from agent.failover.sets import Element, SetKey
-    from agent.proxy.state.model import Endpoint
+from agent.failover.sets import Element, SetKey
+from agent.proxy.state.model import Endpoint
 
 #: The names of the port map and slot maps: ``("alternate-port", "alternate-0", ...)``. There is one
 #: group of maps for ``(IP, port)`` keys (length 2), and another for ``(node port,)`` keys.

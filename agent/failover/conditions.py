@@ -1,14 +1,11 @@
 """The conditions of failover, and the events from which they follow."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.conditions import Condition, Declaration, Impact, case_of
 from agent.proxy.sync import events
 from agent.proxy.sync.events import ConditionChecked
 from agent.text import abbreviate_list, pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _MAX_NAMES = 5
 

@@ -8,8 +8,9 @@ Any method that writes can raise KernelError, which ``agent.failover.table_synce
 """
 
 import math
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from agent.failover import alternates, sets
 from agent.failover.elements import (
@@ -18,15 +19,10 @@ from agent.failover.elements import (
     service_elements,
     stale_alternates,
 )
-from agent.proxy.state.destinations import Destinations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from agent.failover.sets import Element, SetKey
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.destinations import DestinationChange, PortEndpoints
-    from agent.proxy.state.model import FailoverLevel
+from agent.failover.sets import Element, SetKey
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
+from agent.proxy.state.model import FailoverLevel
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200

@@ -5,19 +5,15 @@ An element is a ``(set name, fields)`` pair. Most are keyed by a Service address
 or the counting of connections that get no endpoint. The maps hold its alternates.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from agent.addresses import Family
 from agent.failover import alternates, rules, sets
+from agent.failover.sets import Element, SetKey
+from agent.proxy.state.destinations import Destinations, PortEndpoints
 from agent.proxy.state.failures import Reason
 from agent.proxy.state.model import Algorithm, FailoverLevel
 from agent.proxy.state.topology import ready_or_draining
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from agent.addresses import Family
-    from agent.failover.sets import Element, SetKey
-    from agent.proxy.state.destinations import Destinations, PortEndpoints
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2

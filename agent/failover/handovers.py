@@ -5,14 +5,11 @@ to another Service in between, there is no telling which of the two they belong 
 """
 
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.addresses import SocketAddress
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.destinations import DestinationChange, PortEndpoints
+from agent.addresses import SocketAddress
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.destinations import DestinationChange, PortEndpoints
 
 #: A handover can overlap with a reading, and an unanswered handshake takes two more to be reported.
 _READINGS = 3

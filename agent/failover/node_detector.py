@@ -27,17 +27,13 @@ each of those probes needs a witness.
 import enum
 import math
 import random
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent.backoff import backoff_delay
+from agent.failover.nodes.peers import NodePeers
+from agent.failover.nodes.probe_limit import ProbeLimit
 from agent.proxy.state.ejection import NodeState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from agent.failover.nodes.peers import NodePeers
-    from agent.failover.nodes.probe_limit import ProbeLimit
 
 #: Minimum time between probes of a suspect. Hardened hosts often accept only one ping per second,
 #: so probing more often could make a healthy node stop replying.

@@ -1,16 +1,11 @@
 """Track which of the failover table's sets have recently been too full to take an element."""
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 from agent.failover import sets
-from agent.proxy.sync.events import FailoverSetsChecked
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from agent.failover.table_kernel import TableKernel
-    from agent.proxy.sync.events import ReportEvent
+from agent.failover.table_kernel import TableKernel
+from agent.proxy.sync.events import FailoverSetsChecked, ReportEvent
 
 #: How often to check for set overflows, and how long a set is reported as full after one.
 _CHECK_SECONDS = 5.0

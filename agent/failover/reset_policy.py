@@ -13,17 +13,14 @@ has confirmed that the node is dead.
 """
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
 
+from agent.failover.nodes.removed_endpoints import RemovedEndpoints
+from agent.failover.sets import SetKey
+from agent.proxy.state.destinations import PortEndpoints
+from agent.proxy.state.ejection import Ejection
 from agent.proxy.state.model import FailoverLevel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from agent.failover.nodes.removed_endpoints import RemovedEndpoints
-    from agent.failover.sets import SetKey
-    from agent.proxy.state.destinations import PortEndpoints
-    from agent.proxy.state.ejection import Ejection
 
 _STALL_SECONDS = 10.0
 #: How long a timer that has run out is kept after its last stalled connection.

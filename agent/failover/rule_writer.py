@@ -1,15 +1,11 @@
 """Replace the failover table with an empty one, using the features that the kernel has."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from agent.failover import rules
 from agent.failover.features import Feature, MissingFeatureError
+from agent.failover.table_kernel import TableKernel
 from agent.proxy.state.model import FailoverLevel
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from agent.failover.table_kernel import TableKernel
 
 
 class RuleWriter:

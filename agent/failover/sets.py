@@ -4,12 +4,10 @@
 *dynamic* sets, whose elements expire.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.proxy.state.failures import OUTAGE_REASONS, Reason
-
-if TYPE_CHECKING:
-    from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel
 
 #: The fields of an element: IPs in canonical form, and ports. For example, ``("10.96.0.1", 80)``.
 SetKey = tuple[str | int, ...]

@@ -1,17 +1,13 @@
 """Find what other programs have changed in the ``onenth-failover`` table."""
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from agent.failover import rules
+from agent.failover.element_syncer import ElementSyncer
+from agent.failover.rule_writer import RuleWriter
+from agent.failover.table_kernel import TableKernel
 from agent.proxy.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks, outline_drift
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.failover.element_syncer import ElementSyncer
-    from agent.failover.rule_writer import RuleWriter
-    from agent.failover.table_kernel import TableKernel
 
 #: Minimum interval between polls for other programs' changes, however often ``check`` is called.
 _POLL_SECONDS = 0.4

@@ -1,16 +1,13 @@
 """The kernel operations that it takes to write and audit the ``onenth-failover`` table."""
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Protocol
 
+from agent.addresses import Family
 from agent.failover.element_syncer import ElementKernel
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from agent.addresses import Family
-    from agent.failover.sets import Element
-    from agent.linux.nftables_outline import TableOutline
-    from agent.proxy.sync.drift import Commits
+from agent.failover.sets import Element
+from agent.linux.nftables_outline import TableOutline
+from agent.proxy.sync.drift import Commits
 
 
 class TableKernel(ElementKernel, Protocol):

@@ -5,14 +5,11 @@ expire and come back, so their counters can start over between two readings.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
+from agent.failover.sets import SetKey
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-
-    from agent.failover.sets import SetKey
 
 #: Maps each element of a set to its count, and the monotonic time of its expiry.
 type Elements = Mapping[SetKey, tuple[int, float]]

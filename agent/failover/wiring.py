@@ -10,6 +10,7 @@ detect dead ones, and reset connections to dead endpoints.
 
 import functools
 import time
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
@@ -25,10 +26,15 @@ from agent.failover.nodes.peers import NodePeers
 from agent.failover.nodes.removed_endpoints import RemovedEndpoints
 from agent.failover.reset_policy import ResetPolicy
 from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
+from agent.failover.sets import SetKey
 from agent.failover.table_syncer import TableSyncer
 from agent.linux.nftables_netlink import read_counter
-from agent.linux.worker import lasting_cases
-from agent.proxy.config.settings import node_settings
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner
+from agent.linux.worker import Worker, lasting_cases
+from agent.proxy.cluster.objects import Key, Node
+from agent.proxy.config.settings import Config, node_settings
+from agent.proxy.state.destinations import PortEndpoints
 from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.proxy.sync.events import (
     ConditionChecked,
@@ -36,21 +42,14 @@ from agent.proxy.sync.events import (
     DestinationsChanging,
     FailoverChecked,
     NodesProbed,
+    ReportEvent,
+    SyncEvent,
+    WorkerEvent,
 )
+from agent.report.metrics import Metrics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from agent.failover.sets import SetKey
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
-    from agent.linux.worker import Worker
     from agent.proxy.cluster.client import Client
-    from agent.proxy.cluster.objects import Key, Node
-    from agent.proxy.config.settings import Config
-    from agent.proxy.state.destinations import PortEndpoints
-    from agent.proxy.sync.events import ReportEvent, SyncEvent, WorkerEvent
-    from agent.report.metrics import Metrics
 
 
 class FailoverComponents:

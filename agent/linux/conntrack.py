@@ -24,12 +24,12 @@ import os
 import re
 import socket
 import struct
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.addresses import PROTOCOL_NUMBERS, Family, canonical_addresses
+from agent.addresses import PROTOCOL_NUMBERS, Family, SocketAddress, canonical_addresses
 from agent.errors import NetlinkError, UnsupportedError, error_from_errno
 from agent.linux.netlink import (
     ATTRIBUTES_OFFSET,
@@ -42,11 +42,6 @@ from agent.linux.netlink import (
     values,
 )
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from agent.addresses import SocketAddress
 
 # Message types.
 _SUBSYSTEM = 1 << 8

@@ -8,11 +8,13 @@ All functions raise KernelError if a request fails.
 
 import errno
 import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
+from agent.addresses import Family
 from agent.errors import KernelError, NetlinkError, as_kernel_error, error_from_errno
 from agent.linux.netlink import (
     FAMILIES,
@@ -25,11 +27,6 @@ from agent.linux.netlink import (
     values,
 )
 from agent.linux.nftables_netlink import decode_string
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from agent.addresses import Family
 
 #: The errors for a set that a rule uses, or that another program is listing.
 BUSY_ERRORS = (ipset.IPSET_ERR_BUSY, errno.EBUSY)

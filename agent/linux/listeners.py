@@ -6,13 +6,11 @@ IPv6 counterparts.
 
 import ipaddress
 import struct
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.addresses import WILDCARDS, Family
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: The state column of a listening socket: TCP_LISTEN, or TCP_CLOSE for an unconnected UDP socket.
 _LISTENING = {"tcp": "0A", "udp": "07"}

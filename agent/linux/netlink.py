@@ -14,7 +14,8 @@ import errno
 import socket
 import struct
 import sys
-from typing import TYPE_CHECKING, Self
+from collections.abc import Iterator, Sequence
+from typing import Self
 
 from agent.addresses import Family
 from agent.errors import (
@@ -23,9 +24,6 @@ from agent.errors import (
     as_kernel_error,
     error_from_errno,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 #: These ``AF_*`` constants also serve as netfilter's ``NFPROTO_*``, which have the same values.
 FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}

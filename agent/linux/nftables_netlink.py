@@ -17,11 +17,12 @@ import errno
 import itertools
 import math
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pyroute2.nftables.main import NFTables
 
+from agent.addresses import Family
 from agent.errors import (
     KernelError,
     NetlinkError,
@@ -40,11 +41,6 @@ from agent.linux.netlink import (
 )
 from agent.linux.nftables_outline import ChainOutline, TableOutline
 from agent.linux.pyroute2_query import query
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from agent.addresses import Family
 
 _SUBSYSTEM = 10 << 8
 _GET_TABLE = _SUBSYSTEM | 1

@@ -1,9 +1,7 @@
 """The *outline* of an nftables table: its chains and rule handles, which are cheap to read."""
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import NamedTuple
 
 
 class ChainOutline(NamedTuple):

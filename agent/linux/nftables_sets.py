@@ -10,10 +10,11 @@ in ``linux/netfilter/nf_tables.h``.
 import errno
 import functools
 import socket
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from agent.addresses import canonical_addresses
+from agent.addresses import Family, canonical_addresses
 from agent.errors import DumpInterruptedError, NetlinkError, error_from_errno
 from agent.linux.netlink import (
     FAMILIES,
@@ -25,11 +26,6 @@ from agent.linux.netlink import (
     values,
 )
 from agent.text import batched_by_length
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from agent.addresses import Family
 
 #: An element's IPs and ports, such as ``("10.0.0.1", 80)``. IPs are in canonical notation.
 SetKey = tuple[str | int, ...]

@@ -8,9 +8,10 @@ import contextlib
 import ipaddress
 import socket
 import sys
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
@@ -21,9 +22,6 @@ from agent.linux.netlink import ATTRIBUTES_OFFSET, NetlinkSocket, attribute, mes
 from agent.linux.nftables_netlink import decode_string
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes, read_routes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _RTM_GETLINK = 18
 #: The rest of ``struct ifinfomsg`` in a request for all links (``linux/rtnetlink.h``).

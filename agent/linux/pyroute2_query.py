@@ -5,15 +5,13 @@ Requests go to the calling thread's network namespace.
 """
 
 import errno
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from pyroute2.netlink import exceptions
 
 from agent.errors import DumpInterruptedError, error_from_errno
 from agent.linux.netlink import DUMP_ATTEMPTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def query[Result](

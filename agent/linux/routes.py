@@ -7,7 +7,7 @@ pyroute2. The message format is defined in ``linux/rtnetlink.h``.
 import errno
 import socket
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from pyroute2 import IPRoute
 
@@ -16,9 +16,6 @@ from agent.errors import KernelError, NetlinkError
 from agent.linux.interface_addresses import interface_names
 from agent.linux.netlink import ATTRIBUTES_OFFSET, FAMILIES, NetlinkSocket, attribute, values
 from agent.linux.pyroute2_query import query
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: How the kernel reports that reverse path filtering would drop a packet: EXDEV before Linux 6.14,
 #: and EINVAL from then on.

@@ -1,17 +1,13 @@
 """The cheap questions that polls ask of nftables, including the tables of iptables-nft."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
+from agent.addresses import Family
 from agent.errors import KernelError
 from agent.linux import nftables_netlink
 from agent.linux.netlink import PersistentSocket
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.addresses import Family
-    from agent.linux.nftables_outline import TableOutline
+from agent.linux.nftables_outline import TableOutline
 
 
 class RulesetPoller:

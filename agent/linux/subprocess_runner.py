@@ -13,8 +13,9 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from agent.errors import (
     CpuTimeoutError,
@@ -26,9 +27,6 @@ from agent.errors import (
     as_kernel_error,
 )
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 #: Directories that are searched before PATH.
 DIRECTORIES = ("/usr/sbin", "/sbin")

@@ -8,13 +8,11 @@ Sysctls under ``net`` are those of the calling thread's network namespace.
 """
 
 import os
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from agent.errors import as_kernel_error
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 #: A sysctl's name is its path relative to this directory, such as ``net/ipv4/ip_forward``.
 ROOT = Path("/proc/sys")

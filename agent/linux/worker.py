@@ -8,18 +8,13 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
 
 from agent import logs, monotonic
 from agent.backoff import backoff_delay
+from agent.conditions import Cases
 from agent.errors import KernelError, as_kernel_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from agent.conditions import Cases
-
 
 #: A task that has been failing for this long has outlasted several retries.
 _LASTING_SECONDS = 10.0

@@ -1,7 +1,7 @@
 """Implements ``onenth cleanup``, which removes onenth's and kube-proxy's rules in every mode."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from agent.addresses import Family
 from agent.errors import KernelError, PrivilegeError, ToolMissingError
@@ -11,6 +11,8 @@ from agent.linux.sysctl import routes_localnet
 from agent.migration.leftovers import list_own_table, list_unused, unused_proxies
 from agent.modes import all_modes, installed_rules
 from agent.proxy.config.click_options import default_config
+from agent.proxy.installed_rules import InstalledRules
+from agent.proxy.mode import ProxyMode
 from agent.proxy.state.model import (
     FAILOVER_TABLE,
     GUARD_TABLE,
@@ -19,12 +21,6 @@ from agent.proxy.state.model import (
     Proxy,
 )
 from agent.proxy.sync.takeover import CleanupResult
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.proxy.installed_rules import InstalledRules
-    from agent.proxy.mode import ProxyMode
 
 
 def clean(

@@ -15,9 +15,9 @@ Everything here operates on the calling thread's network namespace.
 
 import errno
 import socket
+from collections.abc import Container, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pyroute2 import IPVS, IPRoute, IPSet, IPVSService
 from pyroute2 import NetlinkError as PyrouteError
@@ -36,9 +36,6 @@ from agent.proxy.ipvs_sets import ipvs_set_names
 from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.state.node import NODE_PORTS
 from agent.proxy.sync.takeover import Leftover
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
 
 _CONNECTIONS = Path("/proc/thread-self/net/ip_vs_conn")
 #: The attributes that identify a virtual server (linux/ip_vs.h).

@@ -12,7 +12,8 @@ interface on which the request arrived.
 import errno
 import ipaddress
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable
+from typing import Any
 
 from pyroute2 import IPRoute, NetlinkError
 
@@ -26,9 +27,6 @@ from agent.linux.routes import source_ip_for
 from agent.linux.sysctl import read_int
 from agent.proxy.node_addresses import IPVS_INTERFACE, list_node_addresses
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 

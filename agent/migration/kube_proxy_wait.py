@@ -11,20 +11,16 @@ gone (``deploy/kube-proxy-patch.yaml``).
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from agent import logs
 from agent.addresses import Family, split_endpoint
 from agent.linux.nftables_netlink import has_table
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, MetricsServer
+from agent.proxy.config.settings import Config
 from agent.proxy.state.model import FAILOVER_TABLE, NFTABLES_MODE_TABLE
 from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.proxy.config.settings import Config
 
 #: How long kube-proxy must stay away, so that a restart isn't mistaken for its removal.
 _ABSENCE_SECONDS = 60.0

@@ -11,21 +11,17 @@ The ``list_*`` functions return a lazy ``LeftoverList``, which reads the kernel 
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterator
 
 from agent.addresses import Family
 from agent.linux import nftables_netlink
+from agent.linux.subprocess_runner import Runner
 from agent.migration import ipvs
 from agent.migration.kube_proxy_process import detect_kube_proxy, kube_proxy_is_running
 from agent.modes import installed_rules
+from agent.proxy.config.settings import Config
 from agent.proxy.state.model import TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import Leftover, LeftoverList
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
 
 
 def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverList:

@@ -5,16 +5,13 @@ The agent and the CLI share this check so that they make the same choice.
 """
 
 import dataclasses
-from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import KernelError
 from agent.linux.capabilities import has_net_admin
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.modes import configured_mode
-
-if TYPE_CHECKING:
-    from agent.proxy.config.loader import LoadedConfig
+from agent.proxy.config.loader import LoadedConfig
 
 
 def choose_mode(loaded: LoadedConfig) -> LoadedConfig:

@@ -1,9 +1,10 @@
 """Prepare at startup for the ways in which onenth differs from the kube-proxy mode it replaces."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import (
     KernelError,
     LeftoverError,
@@ -18,11 +19,6 @@ from agent.migration import ipvs_addresses
 from agent.migration.leftovers import list_unused
 from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.state.model import Proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.addresses import Family
 
 log = logs.get()
 

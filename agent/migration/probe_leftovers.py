@@ -10,7 +10,7 @@ import errno
 import functools
 import re
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from pyroute2 import IPRoute
 
@@ -19,9 +19,6 @@ from agent.linux.interface_addresses import interface_names
 from agent.linux.listeners import socket_rows
 from agent.linux.pyroute2_query import query
 from agent.proxy.sync.takeover import Leftover, LeftoverList
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _SCRATCH_NAME = re.compile(r"onenth([0-9a-f]{8})")
 

@@ -11,7 +11,7 @@ iptables-legacy, and leave it alone.
 import functools
 import itertools
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, PrivilegeError
@@ -22,16 +22,12 @@ from agent.migration.kube_proxy_process import KubeProxyMode
 from agent.migration.kube_proxy_status import read_kube_proxy_status
 from agent.migration.leftovers import list_own_table
 from agent.modes import installed_rules
+from agent.proxy.installed_rules import InstalledRules
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
 from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.proxy.installed_rules import InstalledRules
 
 _POLL_INTERVAL_SECONDS = 0.5
 

@@ -3,12 +3,13 @@
 import functools
 import ipaddress
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterator, Sequence
 
-from agent.addresses import PROTOCOL_NUMBERS, Family, canonical_addresses
+from agent.addresses import PROTOCOL_NUMBERS, Family, SocketAddress, canonical_addresses
 from agent.errors import LeftoverError, ToolMissingError
 from agent.linux import nftables_netlink
 from agent.linux.nftables_netlink import active_table_handle, has_table
+from agent.linux.subprocess_runner import Runner
 from agent.linux.sysctl import routes_localnet
 from agent.nftables.kernel import calico, program
 from agent.nftables.kernel.guard_table import write_guard_table
@@ -24,12 +25,6 @@ from agent.nftables.rules.chains import (
 from agent.proxy.installed_rules import InstalledServices
 from agent.proxy.state.model import GUARD_TABLE, KUBE_PROXY_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
-
-    from agent.addresses import SocketAddress
-    from agent.linux.subprocess_runner import Runner
 
 #: The proxy that writes each table.
 _PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}

@@ -7,10 +7,13 @@ marker for Calico (see ``kernel.calico``).
 
 import functools
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
+from agent.addresses import Family
 from agent.linux.nft.runner import NftRunner, find_program, is_installed
 from agent.linux.nftables_netlink import read_counter
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner
 from agent.nftables.kernel import calico, program
 from agent.nftables.kernel.guard_table import write_guard_table
 from agent.nftables.rules.chains import (
@@ -18,18 +21,10 @@ from agent.nftables.rules.chains import (
 )
 from agent.nftables.rules.table_content import DesiredTable
 from agent.nftables.sync.syncer import NftablesSyncer
-from agent.proxy.state.model import COUNTER_INVALID
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.addresses import Family
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.mode import Capabilities
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.node import KernelFacts
-    from agent.proxy.sync.family_syncer import Measure
+from agent.proxy.mode import Capabilities
+from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
+from agent.proxy.state.node import KernelFacts
+from agent.proxy.sync.family_syncer import Measure
 
 
 class NftablesMode:

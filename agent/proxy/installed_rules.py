@@ -4,14 +4,12 @@ A node can have rules of any mode, written by onenth or by kube-proxy, whichever
 in. Health checks, conntrack cleanup and ``agent.migration`` therefore ask every mode.
 """
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from agent.addresses import Family, SocketAddress
-    from agent.proxy.state.model import Proxy
-    from agent.proxy.sync.takeover import CleanupResult, Leftover
+from agent.addresses import Family, SocketAddress
+from agent.proxy.state.model import Proxy
+from agent.proxy.sync.takeover import CleanupResult, Leftover
 
 
 class InstalledServices(NamedTuple):

@@ -4,17 +4,15 @@ Each mode also implements ``agent.proxy.installed_rules``. The tests in
 ``tests/extended/kernel/proxy/contract`` check both interfaces for every mode in ``agent.modes``.
 """
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from agent.addresses import Family
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.node import KernelFacts
-    from agent.proxy.sync.family_syncer import FamilySyncer, Measure
+from agent.addresses import Family
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.node import KernelFacts
+from agent.proxy.sync.family_syncer import FamilySyncer, Measure
 
 
 class Capabilities(NamedTuple):

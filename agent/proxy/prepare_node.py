@@ -1,7 +1,7 @@
 """Apply the configured kernel settings, for ``onenth init`` and ``onenth run``."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection
 
 from agent.addresses import Family
 from agent.errors import KernelError
@@ -16,15 +16,10 @@ from agent.linux.sysctl import (
     read_int,
     routes_localnet,
 )
-from agent.proxy.config.settings import node_settings
+from agent.proxy.config.settings import Config, node_settings
 from agent.proxy.conntrack.settings import apply_conntrack, desired_conntrack
+from agent.proxy.mode import ProxyMode
 from agent.proxy.state.node import needs_route_localnet
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from agent.proxy.config.settings import Config
-    from agent.proxy.mode import ProxyMode
 
 
 def desired_settings(config: Config, families: Collection[Family]) -> list[DesiredSetting]:

@@ -16,13 +16,10 @@ import socket
 import threading
 import time
 import zlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
 
 from agent import logs
 from agent.linux.listeners import socket_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 _NETLINK_NETFILTER = 12
 #: Bitmask for multicast group 32, the highest that /proc shows. The kernel uses groups 1 to 9

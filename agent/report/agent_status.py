@@ -4,21 +4,18 @@ import datetime as dt
 import enum
 import heapq
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 import msgspec
 
 from agent.addresses import Family, split_endpoint
+from agent.proxy.cluster.objects import Key
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
 from agent.proxy.state.failures import InvalidFlow, severity, take_turns
 from agent.proxy.state.model import DetectLocal, NodeConfig
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.sync.family_syncer import RuleStatistics
-    from agent.proxy.sync.quarantine import QuarantineEntry
+from agent.proxy.sync.family_syncer import RuleStatistics
+from agent.proxy.sync.quarantine import QuarantineEntry
 
 #: Error messages are truncated to this length.
 MAX_ERROR_CHARS = 500

@@ -1,6 +1,6 @@
 """The agent's reply to ``onenth verify``."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
@@ -9,9 +9,6 @@ from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.sync.drift import Drift
 from agent.report.agent_status import Status
 from agent.report.checks.findings import Finding
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 #: The reply must fit in a datagram, but a flush can affect tens of thousands of chains.
 _MAX_DRIFT = 200

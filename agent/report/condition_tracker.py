@@ -1,19 +1,14 @@
 """Keep the list of the conditions that hold, and log how it changes."""
 
+from collections.abc import Callable, Container, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.addresses import Family
-from agent.conditions import all_conditions
+from agent.conditions import Cases, Condition, all_conditions
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, ActiveCondition
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator, Mapping
-
-    from agent.conditions import Cases, Condition
 
 log = logs.get()
 

@@ -1,22 +1,23 @@
 """Report the connections that fail at each Service, and the flows that send invalid packets."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from agent import logs
-from agent.proxy.state.failures import MISDIRECTED_REASONS, OUTAGE_REASONS, Reason, latest_flows
+from agent.addresses import Family
+from agent.proxy.state.failures import (
+    MISDIRECTED_REASONS,
+    OUTAGE_REASONS,
+    Failure,
+    InvalidFlow,
+    Reason,
+    latest_flows,
+)
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
 from agent.report.agent_status import QUIET_SECONDS, FailingService, rfc3339, worst_first
-from agent.report.outages import Outages
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.addresses import Family
-    from agent.proxy.state.failures import Failure, InvalidFlow
-    from agent.report.health import HealthState
-    from agent.report.outages import Series
-    from agent.report.outputs import Outputs
+from agent.report.health import HealthState
+from agent.report.outages import Outages, Series
+from agent.report.outputs import Outputs
 
 log = logs.get()
 

@@ -2,16 +2,12 @@
 
 import itertools
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from agent import logs
+from agent.proxy.cluster.objects import Key, Kind
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress, Refusal
 from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject, UnservedPart
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from agent.proxy.cluster.objects import Key, Kind
 
 
 class InvalidObjects:

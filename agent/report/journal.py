@@ -1,12 +1,9 @@
 """Write log lines, and keep the latest ones for the status."""
 
 from collections import Counter, deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from agent.report.agent_status import LoggedEvent, rfc3339
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _MAX_EVENTS = 30
 

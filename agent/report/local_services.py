@@ -4,14 +4,10 @@
 drops their connections to such a Service's external addresses on a node without an endpoint.
 """
 
-from typing import TYPE_CHECKING
-
+from agent.addresses import Family
+from agent.proxy.cluster.objects import Key
 from agent.proxy.state.cursor import Cursor
-
-if TYPE_CHECKING:
-    from agent.addresses import Family
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.store import Store
+from agent.proxy.state.store import Store
 
 
 class LocalServices:

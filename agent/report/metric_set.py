@@ -1,8 +1,8 @@
 """Helpers that register Prometheus metrics and record their metadata for the generated docs."""
 
 import itertools
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
 
 from prometheus_client import (
     CollectorRegistry,
@@ -19,9 +19,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from agent import logs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 #: A callback that reads a metric. It returns a number, or None to omit the metric from the scrape.
 #: For a metric with labels, it returns a number per series: ``{("IPv4",): 3, ("IPv6",): 0}``.

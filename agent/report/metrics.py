@@ -6,20 +6,16 @@ labels and buckets, so existing dashboards and alerts still work. The rest start
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
+from agent.addresses import Family
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.cluster.objects import REQUIRED_KINDS, Kind
 from agent.proxy.cluster.source import WatchEndReason
 from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
+from agent.proxy.sync.events import Synced, SyncFailed
+from agent.proxy.sync.family_syncer import RuleStatistics
 from agent.report.metric_set import MetricSet
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.addresses import Family
-    from agent.proxy.sync.events import Synced, SyncFailed
-    from agent.proxy.sync.family_syncer import RuleStatistics
 
 _KINDS = tuple(kind.value for kind in REQUIRED_KINDS)
 _WATCH_ENDS = tuple(end.value for end in WatchEndReason)

@@ -1,22 +1,18 @@
 """Report on the node: its Node object, its kernel, and other programs that write Service rules."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
 from agent import logs
+from agent.addresses import Family
 from agent.conditions import case_of
+from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
 from agent.report.agent_status import MAX_ERROR_CHARS
 from agent.report.conditions import ProxyCondition
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.addresses import Family
-    from agent.proxy.state.node import NodeInfo
-    from agent.report.health import HealthState
-    from agent.report.outputs import Outputs
+from agent.report.health import HealthState
+from agent.report.outputs import Outputs
 
 log = logs.get()
 

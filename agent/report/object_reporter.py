@@ -1,18 +1,14 @@
 """Report the API objects that are invalid or too large."""
 
-from typing import TYPE_CHECKING
-
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
 from agent.proxy.state.external_addresses import Unserved
 from agent.proxy.state.services import WHOLE_OBJECT
+from agent.proxy.state.store import Oversized
 from agent.proxy.sync import events
 from agent.report.conditions import ProxyCondition
 from agent.report.invalid_objects import InvalidObjects
-
-if TYPE_CHECKING:
-    from agent.proxy.state.store import Oversized
-    from agent.report.outputs import Outputs
+from agent.report.outputs import Outputs
 
 
 class ObjectReporter:

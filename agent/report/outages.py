@@ -9,8 +9,8 @@ that outlive their series are kept in a history, which is bounded as well.
 """
 
 from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.failures import (
@@ -23,9 +23,6 @@ from agent.proxy.state.failures import (
 )
 from agent.report.agent_status import QUIET_SECONDS
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 #: A series is removed after this long without a failure.
 _FORGET_SECONDS = 900.0

@@ -1,17 +1,14 @@
 """The places that the reporters write to."""
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from agent.addresses import Family
-    from agent.proxy.cluster.event_recorder import NodeEvent
-    from agent.report.agent_status import FamilyStatus
-    from agent.report.condition_tracker import ConditionTracker
-    from agent.report.metrics import Metrics
-    from agent.report.service_events import ServiceEvents
+from agent.addresses import Family
+from agent.proxy.cluster.event_recorder import NodeEvent
+from agent.report.agent_status import FamilyStatus
+from agent.report.condition_tracker import ConditionTracker
+from agent.report.metrics import Metrics
+from agent.report.service_events import ServiceEvents
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,38 +7,32 @@ Kubernetes Events. The *status* is the summary of the agent's state that is serv
 import copy
 import functools
 import threading
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.conditions import all_conditions
-from agent.linux.worker import lasting_cases
+from agent.linux.worker import Worker, lasting_cases
+from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
 from agent.proxy.sync import events
-from agent.report.agent_status import FamilyStatus, Status, rfc3339
+from agent.report.agent_status import ActiveCondition, FamilyStatus, Status, rfc3339
 from agent.report.condition_tracker import ConditionTracker
 from agent.report.conditions import ProxyCondition
 from agent.report.failover_reporter import FailoverReporter
 from agent.report.failure_reporter import FailureReporter
+from agent.report.health import HealthState
+from agent.report.http.http_server import Listener
 from agent.report.journal import Journal
+from agent.report.metrics import Metrics
 from agent.report.node_reporter import NodeReporter
 from agent.report.object_reporter import ObjectReporter
 from agent.report.outputs import Outputs
 from agent.report.service_events import ServiceEvents
 from agent.report.summary import summarize
 from agent.report.sync_reporter import SyncReporter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from agent.linux.worker import Worker
-    from agent.proxy.cluster.event_recorder import NodeEvent
-    from agent.report.agent_status import ActiveCondition
-    from agent.report.health import HealthState
-    from agent.report.http.http_server import Listener
-    from agent.report.metrics import Metrics
 
 log = logs.get()
 

@@ -7,21 +7,15 @@ namespaces. That rules out errors from iptables-restore and nft, which can quote
 import datetime as dt
 import itertools
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 import msgspec
 
 from agent.proxy.cluster.event_recorder import NodeEvent
-from agent.proxy.state.services import ADDRESS_CONFLICT, HOST_PORT_COVERED
-from agent.proxy.state.store import ServiceRecord
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.services import ADDRESS_CONFLICT, HOST_PORT_COVERED, Problem
+from agent.proxy.state.store import ServiceRecord, Store
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.services import Problem
-    from agent.proxy.state.store import Store
 
 _TOO_LARGE = "ServiceTooLarge"
 _SYNC = "Sync"

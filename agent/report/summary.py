@@ -1,14 +1,10 @@
 """Reduce the agent's conditions and progress to its overall state and a one-line summary."""
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from agent.conditions import Impact, all_conditions
-from agent.report.agent_status import AgentState
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.report.agent_status import ActiveCondition, FamilyStatus
+from agent.report.agent_status import ActiveCondition, AgentState, FamilyStatus
 
 
 class Summary(NamedTuple):

@@ -1,30 +1,25 @@
 """Report syncs and audits. Each sync is logged as one line, with its triggers and result."""
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import RestoreError
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.cluster.objects import REQUIRED_KINDS, Key, Kind
+from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.store import Store
 from agent.proxy.sync import events
-from agent.report.agent_status import MAX_ERROR_CHARS, family_remedy, rfc3339
+from agent.proxy.sync.family_syncer import RuleStatistics, SyncResult
+from agent.proxy.sync.quarantine import QuarantineEntry
+from agent.report.agent_status import MAX_ERROR_CHARS, FamilyStatus, family_remedy, rfc3339
 from agent.report.conditions import ProxyCondition
+from agent.report.health import HealthState
 from agent.report.local_services import LocalServices
+from agent.report.outputs import Outputs
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from agent.addresses import Family
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import Store
-    from agent.proxy.sync.family_syncer import RuleStatistics, SyncResult
-    from agent.proxy.sync.quarantine import QuarantineEntry
-    from agent.report.agent_status import FamilyStatus
-    from agent.report.health import HealthState
-    from agent.report.outputs import Outputs
 
 log = logs.get()
 

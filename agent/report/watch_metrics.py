@@ -2,9 +2,10 @@
 
 import math
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
-from agent.proxy.cluster.objects import REQUIRED_KINDS
+from agent.proxy.cluster.objects import REQUIRED_KINDS, Kind
 from agent.proxy.cluster.source import (
     MIN_WATCH_SECONDS,
     ApiError,
@@ -12,12 +13,7 @@ from agent.proxy.cluster.source import (
     WatchEndReason,
     WatchObserver,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.proxy.cluster.objects import Kind
-    from agent.report.metrics import Metrics
+from agent.report.metrics import Metrics
 
 #: If a watch recovers but fails again within this time of the previous failure, both failures are
 #: timed as one continuous problem (a *streak*).

@@ -7,20 +7,16 @@ connection, and replacing or removing one endpoint.
 import contextlib
 import dataclasses
 import io
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 
 from agent import logs
 from agent.proxy.config.settings import MODE_ALGORITHMS
 from agent.proxy.state.model import Algorithm, FailoverLevel
 from bench import limits
 from bench.harness import changes
+from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.variants import VariantNode, change_rounds, compared, connection_rounds
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from bench.harness.figures import Figure
-    from bench.harness.scale import Scale
 
 _SERVICES = 1000
 _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm

@@ -7,7 +7,8 @@ limits allow (see docs/limits.md).
 import contextlib
 import functools
 import io
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from agent import logs
 from agent.nftables.rules.map_numbers import PORTS_PER_MAP
@@ -19,15 +20,11 @@ from agent.proxy.state.store import Store
 from bench import limits
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer
+from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import time_call
 from bench.harness.variants import compared
 from tests.support import objects as builders
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.figures import Figure
-    from bench.harness.scale import Scale
 
 _PROTOCOLS = ("TCP", "UDP", "SCTP")
 #: In iptables mode, skip scenarios in which a Service's ``ports * endpoints`` exceeds this. Such

@@ -8,7 +8,7 @@ import contextlib
 import functools
 import io
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 
 from agent import logs
 from agent.proxy.state.model import Algorithm, FailoverLevel
@@ -17,14 +17,10 @@ from bench.harness import changes, objects
 from bench.harness.daemon import Cluster, resident, time_verify
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import time_call
 from bench.harness.variants import VariantNode, change_rounds, compared, one_round
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from bench.harness.scale import Scale
 
 _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
 _OTHER_ALGORITHMS = (_ROUND_ROBIN, _SOURCE_HASH)

@@ -6,7 +6,8 @@ The proxies take turns in nftables mode, and each result is based on the medians
 import statistics
 import sys
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from bench import limits
 from bench.harness.daemon import process_cpu_seconds
@@ -16,16 +17,12 @@ from bench.harness.real_cluster import (
     ONENTH,
     PROXIES,
     PROXY_ADDRESS,
+    RealCluster,
     missing_program,
     real_cluster,
 )
+from bench.harness.scale import Scale
 from tests.support.real_api_server import PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.real_cluster import RealCluster
-    from bench.harness.scale import Scale
 
 _STARTS = 5
 _IDLE_SECONDS = 10

@@ -6,21 +6,17 @@ since the last round, because a quiet node isn't audited.
 """
 
 import statistics
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.sync.drift import sample_size
 from agent.proxy.sync.scheduler import SyncPeriods
 from bench import limits
 from bench.harness.empty_testbed import EmptyTestbed, store, syncer
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median, time_call
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.proxy.iptables.sync.syncer import IptablesSyncer
-    from bench.harness.scale import Scale
 
 _DUMPS = 3
 _LIMITS = {Backend.NFT: limits.AUDIT_OVER_SAVE_NFT, Backend.LEGACY: limits.AUDIT_OVER_SAVE_LEGACY}

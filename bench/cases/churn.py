@@ -12,20 +12,15 @@ import contextlib
 import datetime as dt
 import statistics
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from agent.linux.subprocess_runner import SubprocessRunner, cpu_seconds_with_children
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import MIN_SYNC_PERIOD, Cluster, Writer, pid_of, process_cpu_seconds
 from bench.harness.figures import Figure
-from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from bench.harness.scale import Scale
-    from tests.support.netns.running import RunningAgent
+from bench.harness.scale import Scale
+from tests.support.netns.running import NFTABLES, RunningAgent
 
 _CHANGES_PER_SECOND = 20
 _BARE_CHANGES = 100

@@ -11,24 +11,20 @@ The agent's *own CPU time*, which it spends before starting iptables-restore, is
 import dataclasses
 import itertools
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from agent.proxy.cluster.watch_decoder import read_line
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from agent.proxy.iptables.rules.ruleset import iter_chains
 from bench import limits
 from bench.harness import changes
+from bench.harness.changes import Change, Line
 from bench.harness.empty_testbed import EmptyTestbed, NoKernel
 from bench.harness.figures import Figure
-from bench.harness.inprocess import running
+from bench.harness.inprocess import InProcess, running
+from bench.harness.scale import Scale
 from bench.harness.timing import children_cpu, median, median_ratio, percentile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from bench.harness.changes import Change, Line
-    from bench.harness.inprocess import InProcess
-    from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0
 _WARMUP_ROUNDS = 2

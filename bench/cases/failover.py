@@ -9,7 +9,7 @@ that ``retry`` does.
 import contextlib
 import functools
 import io
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent import logs
 from agent.proxy.state.model import FailoverLevel
@@ -18,6 +18,7 @@ from bench.harness import changes
 from bench.harness.daemon import Cluster, resident
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
+from bench.harness.scale import Scale
 from bench.harness.variants import (
     VariantNode,
     change_rounds,
@@ -26,11 +27,6 @@ from bench.harness.variants import (
     one_round,
 )
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.scale import Scale
 
 _NONE, _RETRY, _EJECT = _LEVELS = FailoverLevel.NONE, FailoverLevel.RETRY, FailoverLevel.EJECT
 #: Number of Services when measuring connections. A small cluster has the cheapest baseline, so the

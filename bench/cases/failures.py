@@ -8,21 +8,16 @@ import datetime as dt
 import socket
 import statistics
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import MIN_SYNC_PERIOD, Cluster, Writer
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
-from tests.support.netns.running import NFTABLES
+from bench.harness.scale import Scale
+from tests.support.netns.running import NFTABLES, RunningAgent
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from bench.harness.scale import Scale
-    from tests.support.netns.running import RunningAgent
 
 _METRIC = "onenth_service_failures_total"
 #: Endpoint changes per measurement. They take long enough to overlap several of the agent's reads.

@@ -6,20 +6,16 @@ the baseline is a *bare restore*: iptables-restore run on the same input, withou
 ``bench.cases.mixed`` compares a start on iptables-nft ("nft") with kube-proxy's.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.state.store import Store
 from bench import limits
 from bench.harness.empty_testbed import EmptyTestbed, Recording, store, syncer
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median, median_ratio, run_interleaved, time_call
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.proxy.iptables.sync.syncer import IptablesSyncer
-    from agent.proxy.state.store import Store
-    from bench.harness.scale import Scale
 
 
 def measure(scale: Scale) -> Iterator[Figure]:

@@ -9,22 +9,24 @@ import json
 import statistics
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from bench import limits
 from bench.harness import fast_node_lists, objects
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
-from bench.harness.real_cluster import KUBE_PROXY, ONENTH, missing_program, real_cluster
+from bench.harness.real_cluster import (
+    KUBE_PROXY,
+    ONENTH,
+    RealCluster,
+    missing_program,
+    real_cluster,
+)
+from bench.harness.scale import Scale
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.real_cluster import RealCluster
-    from bench.harness.scale import Scale
 
 _MODES = ("iptables", "nftables")
 #: Long enough for onenth to give up a watch that gets no bookmarks.

@@ -14,7 +14,7 @@ import itertools
 import socket
 import sys
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 from agent.addresses import Family
 from agent.diagnostics.node_report import NodeRequest, encode_request
@@ -28,14 +28,17 @@ from bench.harness.daemon import MIN_SYNC_PERIOD
 from bench.harness.figures import Figure
 from bench.harness.mixed_cluster import DNS, ROLLOUT, WEB, Workload
 from bench.harness.pods import Pods
-from bench.harness.real_cluster import KUBE_PROXY, ONENTH, PROXIES, missing_program, real_cluster
+from bench.harness.real_cluster import (
+    KUBE_PROXY,
+    ONENTH,
+    PROXIES,
+    Proxy,
+    RealCluster,
+    missing_program,
+    real_cluster,
+)
+from bench.harness.scale import Scale
 from bench.harness.timing import median
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from bench.harness.real_cluster import Proxy, RealCluster
-    from bench.harness.scale import Scale
 
 #: CPU seconds, by the name of the work.
 Costs = dict[str, float]

@@ -6,21 +6,17 @@ modes, the measured time includes compiling the rules.
 """
 
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from agent.proxy.sync.drift import sample_size
+from agent.proxy.sync.family_syncer import FamilySyncer
 from bench import limits
 from bench.harness import objects
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed, nftables_syncer, store, syncer
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median, median_ratio, run_interleaved, time_call
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from agent.proxy.sync.family_syncer import FamilySyncer
-    from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0
 

@@ -11,8 +11,8 @@ import json
 import statistics
 import sys
 import time
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench import limits
@@ -22,15 +22,10 @@ from bench.harness.empty_testbed import EmptyTestbed
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
 from bench.harness.real_cluster import missing_program, real_cluster
+from bench.harness.scale import Scale
 from tests.support.netns.running import NFTABLES, RunningAgent
-from tests.support.real_api_server import PORT
+from tests.support.real_api_server import PORT, RealApiServer
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
-
-    from bench.harness.scale import Scale
-    from tests.support.real_api_server import RealApiServer
 
 _NODES = 1000
 _SERVER_IP = "198.18.0.1"

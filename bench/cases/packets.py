@@ -17,22 +17,18 @@ import itertools
 import random
 import socket
 import time
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable, Iterator
+from typing import Self
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.sync.family_syncer import FamilySyncer
 from bench import limits
 from bench.harness import objects
-from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, store, syncer
+from bench.harness.empty_testbed import EmptyTestbed, Layout, nftables_syncer, store, syncer
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.proxy.sync.family_syncer import FamilySyncer
-    from bench.harness.empty_testbed import Layout
-    from bench.harness.scale import Scale
 
 _FEW_SERVICES = 10
 _FLOWS_PER_BATCH = 200

@@ -7,21 +7,17 @@ the failure rates have limits.
 
 import socket
 import time
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from bench import limits
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median, percentile
 from tests.support.failover.endpoints import address_family
-from tests.support.failover.failover_cluster import FailoverCluster
+from tests.support.failover.failover_cluster import FailoverCluster, Service
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from bench.harness.scale import Scale
-    from tests.support.failover.failover_cluster import Service
 
 _CONNECTIONS = 600
 _SHORT_TIMEOUT_SECONDS = 0.1

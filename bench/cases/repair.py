@@ -6,22 +6,18 @@ finishes. Both latencies are wall-clock times, and end when the new rule shows u
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.proxy.iptables.rules.chain_names import SERVICES, SVC, endpoint_chain, service_hash
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import Cluster, Writer
 from bench.harness.figures import Figure
+from bench.harness.scale import Scale
 from bench.harness.timing import median, median_ratio
 from tests.support.netns.busy_neighbor import COMMITS_PER_SECOND, busy_neighbor
 from tests.support.netns.running import iptables
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.scale import Scale
 
 _ROUNDS = 7
 #: The pause before each measurement. It keeps the flushes more than ten seconds apart, so that the

@@ -11,20 +11,16 @@ same time, on a second node with the same load.
 import contextlib
 import itertools
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import Cluster, Writer, pid_of, process_cpu_seconds
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
+from bench.harness.scale import Scale
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from bench.harness.scale import Scale
 
 _CONNTRACK_ENTRIES = 50_000
 _PODS_PER_SECOND = 3

@@ -21,7 +21,7 @@ import itertools
 import re
 import sys
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 import psutil
@@ -33,14 +33,16 @@ from bench.harness.daemon import MIN_SYNC_PERIOD
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
-from bench.harness.real_cluster import KUBE_PROXY, ONENTH, missing_program, real_cluster
+from bench.harness.real_cluster import (
+    KUBE_PROXY,
+    ONENTH,
+    Proxy,
+    RealCluster,
+    missing_program,
+    real_cluster,
+)
+from bench.harness.scale import Scale
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from bench.harness.real_cluster import Proxy, RealCluster
-    from bench.harness.scale import Scale
 
 #: For each proxy mode, the command that prints the Service rules.
 _DUMP_COMMANDS = {

@@ -7,20 +7,23 @@ rules. A start takes only a second, so the results are the medians of several.
 import statistics
 import sys
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from bench import limits
 from bench.harness import objects
 from bench.harness.cgroup import Cgroup, missing_cgroup
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
-from bench.harness.real_cluster import KUBE_PROXY, ONENTH, PROXIES, missing_program, real_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.real_cluster import RealCluster
-    from bench.harness.scale import Scale
+from bench.harness.real_cluster import (
+    KUBE_PROXY,
+    ONENTH,
+    PROXIES,
+    RealCluster,
+    missing_program,
+    real_cluster,
+)
+from bench.harness.scale import Scale
 
 _SERVICES = 100
 _STARTS = 5

@@ -11,19 +11,15 @@ import contextlib
 import datetime as dt
 import re
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import MIN_SYNC_PERIOD, Cluster, Writer, pid_of, process_cpu_seconds
+from bench.harness.empty_testbed import EmptyTestbed
 from bench.harness.figures import Figure
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.harness.empty_testbed import EmptyTestbed
-    from bench.harness.scale import Scale
-    from tests.support.netns.running import RunningAgent
+from bench.harness.scale import Scale
+from tests.support.netns.running import RunningAgent
 
 _BUCKET_METRIC = "kubeproxy_network_programming_duration_seconds_bucket"
 _ENDPOINT_JUMP = re.compile(r"^-A KUBE-SVC-\S+ .*-j (KUBE-SEP-\S+)$", re.MULTILINE)

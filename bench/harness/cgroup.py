@@ -11,15 +11,13 @@ import contextlib
 import os
 import signal
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from agent.diagnostics.testbed.namespaces import owned_name
 from bench.harness.empty_testbed import TIMEOUT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _MOUNT = Path("/sys/fs/cgroup")
 _MIB = 2**20

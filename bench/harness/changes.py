@@ -6,15 +6,12 @@ then times ``line(0)``, ``line(1)`` and so on. Each such iteration is called a *
 """
 
 import abc
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.proxy.cluster.objects import Kind
 from bench.harness import objects
-
-if TYPE_CHECKING:
-    from bench.harness.scale import Scale
+from bench.harness.scale import Scale
 
 #: The kind of an object and the JSON line of its watch event.
 Line = tuple[Kind, bytes]

@@ -10,8 +10,9 @@ import functools
 import os
 import tempfile
 import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Literal, Self
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
@@ -23,16 +24,12 @@ from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool, installed
 from agent.proxy.iptables.kernel.iptables import BATCH_CHARS, Iptables
 from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.sync.kernel_interface import Kernel
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.model import DetectLocal, NodeConfig
 from agent.proxy.state.store import Store
+from agent.proxy.sync.family_syncer import Measure
 from bench.harness import objects
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from agent.proxy.iptables.sync.kernel_interface import Kernel
-    from agent.proxy.sync.family_syncer import Measure
 
 Layout = Literal["auto", "flat", "tree"]
 

@@ -3,15 +3,13 @@
 import datetime as dt
 import os
 import platform
-from typing import TYPE_CHECKING, Any, TextIO
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TextIO
 
 import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from bench.harness.scale import Scale
+from bench.harness.scale import Scale
 
 
 class Figure(msgspec.Struct, frozen=True):

@@ -11,26 +11,32 @@ import dataclasses
 import io
 import threading
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import msgspec
 
 from agent import logs
 from agent.addresses import Family
 from agent.failover.wiring import FailoverComponents
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner
 from agent.proxy.cluster.event_recorder import EventRecorder
 from agent.proxy.cluster.objects import Kind, Node, decode
-from agent.proxy.cluster.source import ListReplaced
+from agent.proxy.cluster.source import Event, ListReplaced
 from agent.proxy.cluster.watch_decoder import read_line
 from agent.proxy.config.click_options import default_config
+from agent.proxy.config.settings import Config
+from agent.proxy.iptables.sync.kernel_interface import Kernel
 from agent.proxy.state.algorithms import AlgorithmPolicy
 from agent.proxy.state.endpoint_slices import PendingTriggerTimes
-from agent.proxy.state.model import Algorithm
+from agent.proxy.state.model import Algorithm, FailoverLevel
 from agent.proxy.state.node import KernelFacts, NodeSettings
 from agent.proxy.state.store import Store
 from agent.proxy.sync.controller import Controller
-from agent.proxy.sync.events import FailoverChecked
+from agent.proxy.sync.events import FailoverChecked, SyncEvent
 from agent.proxy.sync.family_loop import FamilyLoop
+from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.proxy.sync.takeover import Takeover
@@ -41,18 +47,6 @@ from agent.report.reporter import Reporter
 from bench.harness import objects
 from bench.harness.empty_testbed import Recording, syncer
 from tests.support.fakes.controller_harness import FakeLeftovers
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.cluster.source import Event
-    from agent.proxy.config.settings import Config
-    from agent.proxy.iptables.sync.kernel_interface import Kernel
-    from agent.proxy.state.model import FailoverLevel
-    from agent.proxy.sync.events import SyncEvent
-    from agent.proxy.sync.family_syncer import FamilySyncer
 
 _SETTINGS = NodeSettings(
     name=objects.NODE, cluster_cidrs=(objects.CLUSTER_CIDR,), detect_mode="ClusterCIDR"

@@ -9,14 +9,10 @@ import dataclasses
 import ipaddress
 import itertools
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from bench.harness import objects
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from bench.harness.objects import Object
+from bench.harness.objects import Object
 
 #: Ranges for a Service's number of endpoints, and the percentage of Services in each.
 _SIZES = {(0, 0): 8, (1, 3): 77, (4, 12): 12, (13, 60): 3}

@@ -8,15 +8,13 @@ ignores, such as managedFields and targetRef, because receiving and skipping the
 
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 import msgspec
 
 from agent.proxy.cluster.objects import EndpointSlice, Kind, Service, decode
 from tests.support import objects as builders
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 Object = dict[str, Any]
 

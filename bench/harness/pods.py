@@ -9,13 +9,11 @@ import gc
 import select
 import socket
 import time
-from typing import TYPE_CHECKING, Self
+from collections.abc import Iterable, Sequence
+from typing import Self
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from bench.harness import objects
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 _GATEWAY = "192.0.2.1"
 #: The lower half of the pod CIDR, which holds all endpoint IPs. The client is in the upper half.

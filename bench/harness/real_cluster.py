@@ -12,7 +12,8 @@ import re
 import signal
 import subprocess
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from agent.linux.sysctl import ROUTE_LOCALNET
 from agent.proxy.iptables.kernel.backend_choice import Backend
@@ -21,10 +22,6 @@ from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed
 from tests.support import programs
 from tests.support.netns.running import LOCALHOST_NODE_PORTS, fetch
 from tests.support.real_api_server import PORT, RealApiServer
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 ONENTH, KUBE_PROXY = PROXIES = "onenth", "kube-proxy"
 #: The proxies reach the API server at this IP, so that their traffic can be counted separately. The

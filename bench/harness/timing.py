@@ -11,10 +11,8 @@ exposes both to the same background load.
 import gc
 import resource
 import time
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 
 class Timing(NamedTuple):

@@ -8,23 +8,18 @@ compared, because the machine's speed varies over time.
 import contextlib
 import functools
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
 
 from agent.addresses import Family
 from agent.linux import nftables_netlink
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from agent.proxy.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
-from bench.harness import objects
+from bench.harness import changes, objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer
 from bench.harness.figures import Figure
 from bench.harness.inprocess import FailoverSetup, InProcessController
 from bench.harness.pods import Pods
 from bench.harness.timing import median, time_call
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from bench.harness import changes
 
 #: Connections in one sample.
 _BATCH_SIZE = 200

@@ -7,24 +7,18 @@ not the transient ones caused by pods coming and going.
 import json
 import re
 import threading
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.kubectl import NAMESPACE
+from e2e.framework.cluster import Cluster
+from e2e.framework.kubectl import NAMESPACE, Object
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import ServicePort, expose
 from e2e.framework.shell import run
-from e2e.framework.workloads import PORT
+from e2e.framework.workloads import PORT, Workload
 from tests.support.kubectl_onenth.plugin import install_plugin
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.kubectl import Object
-    from e2e.framework.workloads import Workload
 
 
 @pytest.fixture(scope="module", name="environment")

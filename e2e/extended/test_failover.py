@@ -19,38 +19,34 @@ import dataclasses
 import functools
 import json
 import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.model import FAILOVER_LEVELS
 from e2e.framework import http2
+from e2e.framework.cluster import Cluster
 from e2e.framework.connection_streams import (
     LONG_TIMEOUT,
     SHORT_TIMEOUT,
+    Stream,
     max_expected_failures,
     streams_from,
     streams_to,
 )
+from e2e.framework.docker import Docker
+from e2e.framework.host import Host
 from e2e.framework.kube_proxy import kube_proxy
 from e2e.framework.kubectl import NAMESPACE
 from e2e.framework.rules import wait_programmed
-from e2e.framework.services import ServicePort, expose
+from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import wait_equal
 from e2e.framework.traffic import connect
+from e2e.framework.workloads import Workload
 from e2e.providers.kind import KindCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.connection_streams import Stream
-    from e2e.framework.docker import Docker
-    from e2e.framework.host import Host
-    from e2e.framework.services import Service
-    from e2e.framework.workloads import Workload
 
 LEVELS = tuple(FAILOVER_LEVELS)
 PORTS = (ServicePort(80, name="web"), ServicePort(53, protocol="UDP", name="dns"))

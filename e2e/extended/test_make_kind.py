@@ -11,16 +11,13 @@ with failover and one without, and logs a line like this every second::
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from e2e.framework.terminal import Terminal, open_terminal
 from tests.support.deploy.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 (CREATE, *START), KILL_WORKER, START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
 START_CLIENT, KILL_SERVER = KILL_SERVER_STEPS

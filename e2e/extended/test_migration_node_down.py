@@ -1,21 +1,17 @@
 """Follow the migration and rollback guides while a node is down, under continuous traffic."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Host
 from e2e.framework.kubectl import SYSTEM
+from e2e.framework.migration import Observer, Operator
 from e2e.framework.shell import CommandError
 from e2e.providers.kind import KindCluster
 from tests.support.deploy.guides import Section
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Host
-    from e2e.framework.migration import Observer, Operator
 
 
 @pytest.fixture(scope="module", name="workload_nodes")

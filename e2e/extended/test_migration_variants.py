@@ -1,17 +1,13 @@
 """Roll back a broken agent, switch modes and drop privileges as documented, under traffic."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from e2e.framework.agents import SELECTOR
+from e2e.framework.cluster import Cluster
 from e2e.framework.kubectl import SYSTEM
+from e2e.framework.migration import Observer, Operator
 from e2e.framework.shell import CommandError, wait_for
 from tests.support.deploy.guides import SET, Section
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.migration import Observer, Operator
 
 
 def make_agent_crash_loop(cluster: Cluster, operator: Operator) -> None:

@@ -2,11 +2,12 @@
 
 import json
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from e2e.framework.agents import probe, samples
+from e2e.framework.cluster import Cluster
 from e2e.framework.prometheus import Prometheus, prometheus
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
@@ -14,11 +15,6 @@ from e2e.framework.shell import wait_equal, wait_for
 from e2e.framework.traffic import connect
 from hack.dashboard import TARGET
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from e2e.framework.cluster import Cluster
 
 PROBES = ("/healthz", "/livez", "/readyz")
 #: Dashboard panels that may have no data, because their metric needs nfacct support in the kernel.

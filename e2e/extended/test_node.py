@@ -1,14 +1,10 @@
 """Services recover after a node reboots."""
 
-from typing import TYPE_CHECKING
-
+from e2e.framework.cluster import Cluster
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
 from e2e.framework.shell import wait_equal
 from e2e.framework.traffic import assert_no_failures, connect, load
-
-if TYPE_CHECKING:
-    from e2e.framework.cluster import Cluster
 
 
 def test_restarted_node_gets_its_rules_back(cluster: Cluster) -> None:

@@ -1,18 +1,14 @@
 """The agents keep Services working while the API server is down."""
 
-from typing import TYPE_CHECKING
+import pytest
 
 from e2e.framework.agents import probe, samples
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Host
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
 from e2e.framework.shell import TIMEOUT, CommandError, wait_for
 from e2e.framework.traffic import assert_no_failures, connect, load
-
-if TYPE_CHECKING:
-    import pytest
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Host
 
 
 def seconds_without_contact(node: Host) -> float:

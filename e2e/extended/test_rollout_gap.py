@@ -10,22 +10,18 @@ import itertools
 import statistics
 import threading
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 import pytest
 
 from e2e.framework.agents import HEALTH_PORT
+from e2e.framework.cluster import Cluster
 from e2e.framework.kube_proxy import kube_proxy
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.services import expose
 from e2e.framework.shell import wait_for
 from e2e.providers.kind import KindCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from e2e.framework.cluster import Cluster
 
 ROLLOUTS = 5
 CHECK_INTERVAL_SECONDS = 0.1

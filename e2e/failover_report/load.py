@@ -9,18 +9,14 @@ import functools
 import itertools
 import json
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable
+from pathlib import Path
 
 from e2e.failover_report.results import CLIENTS, Request
+from e2e.failover_report.testbed import Testbed
 from e2e.framework.host import host_port
+from e2e.framework.services import Service
 from e2e.framework.shell import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-    from pathlib import Path
-
-    from e2e.failover_report.testbed import Testbed
-    from e2e.framework.services import Service
 
 #: Requests per second from each client through each proxy.
 RATE = 24

@@ -8,10 +8,8 @@ tables give their medians and ranges.
 
 import math
 import statistics
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 #: Column headings for kube-proxy and for each of onenth's failover levels.
 PROXIES = {

@@ -11,21 +11,16 @@ import datetime as dt
 import functools
 import json
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection
+from pathlib import Path
 
 from e2e.failover_report.load import Load, MeasurementError
-from e2e.failover_report.results import count, http2_recovery
+from e2e.failover_report.results import Request, Scenario, count, http2_recovery
+from e2e.failover_report.testbed import Testbed
+from e2e.framework.host import Family
 from e2e.framework.kubectl import NAMESPACE, SYSTEM, container_id, is_ready
 from e2e.framework.shell import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-    from pathlib import Path
-
-    from e2e.failover_report.results import Request, Scenario
-    from e2e.failover_report.testbed import Testbed
-    from e2e.framework.host import Family
-    from e2e.framework.workloads import Workload
+from e2e.framework.workloads import Workload
 
 #: The delay between disruptions, which lets every proxy catch up.
 _SETTLE_SECONDS = 3

@@ -13,27 +13,21 @@ import contextlib
 import dataclasses
 import shutil
 import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from e2e.failover_report.results import PROXIES
 from e2e.framework.artifacts import collect
-from e2e.framework.docker import docker_running
+from e2e.framework.docker import Docker, docker_running
+from e2e.framework.host import Family, Host
 from e2e.framework.kube_proxy import kube_proxy
+from e2e.framework.kubectl import Object
 from e2e.framework.rules import wait_programmed
-from e2e.framework.services import ServicePort, expose
+from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import run
 from e2e.framework.workloads import Workload, deployment_object
 from e2e.providers.kind import KindCluster, NodeSetup
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from e2e.framework.docker import Docker
-    from e2e.framework.host import Family, Host
-    from e2e.framework.kubectl import Object
-    from e2e.framework.services import Service
 
 _IMAGE = "onenth-e2e/failover-report:latest"
 _REPLICAS = 4

@@ -2,20 +2,14 @@
 
 import contextlib
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
-from e2e.framework.host import host_port
+from e2e.framework.host import Host, host_port
 from e2e.framework.kubectl import SYSTEM, Kubectl, Object, container_id
 from e2e.framework.shell import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from prometheus_client.samples import Sample
-
-    from e2e.framework.host import Host
 
 SELECTOR = "app.kubernetes.io/name=onenth"
 METRICS_PORT = 10249

@@ -1,15 +1,11 @@
 """Save each node's rules, conntrack entries, logs, metrics and routes after a test fails."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from e2e.framework.agents import METRICS_PORT, SELECTOR
+from e2e.framework.cluster import Cluster
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from e2e.framework.cluster import Cluster
 
 #: Commands to run in each node's network namespace, keyed by output file.
 _NODE_COMMANDS = {

@@ -9,21 +9,16 @@ import contextlib
 import dataclasses
 import functools
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
 from e2e.framework.agents import SELECTOR, Agents
-from e2e.framework.host import Host
+from e2e.framework.host import Family, Host
 from e2e.framework.kubectl import NAMESPACE, SYSTEM, Kubectl, Object, container_id, is_ready
 from e2e.framework.shell import run, wait_for
 from e2e.framework.workloads import TEST_LABEL, Workload, deployment_object
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from e2e.framework.host import Family
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 _API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"

@@ -7,16 +7,13 @@ disruption and count the failures. The clients run e2e/pods/connects.py.
 import contextlib
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
 
+from e2e.framework.host import Host
+from e2e.framework.services import Service
 from e2e.framework.traffic import REPLY_TIMEOUT_SECONDS, from_each
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from e2e.framework.host import Host
-    from e2e.framework.services import Service
 
 _SCRIPT = ROOT / "e2e/pods/connects.py"
 #: New connections per second from one client to one Service, in each IP family.

@@ -17,8 +17,9 @@ import re
 import shlex
 import shutil
 import subprocess
+from collections.abc import Iterator
+from pathlib import Path
 from string import Template
-from typing import TYPE_CHECKING
 
 from agent import __version__
 from agent.build import COMMIT_FILE, commit
@@ -28,10 +29,6 @@ from tests.support import programs
 from tests.support.deploy import helm
 from tests.support.deploy.doc_commands import SEE_IT_WORK, find_command, yaml_example
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 CONTROL_PLANE = "kind-control-plane"
 NODES = (CONTROL_PLANE, "kind-worker", "kind-worker2")

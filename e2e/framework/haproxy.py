@@ -5,17 +5,12 @@ import csv
 import functools
 import socket
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 from e2e.framework.agents import HEALTH_PORT
-from e2e.framework.host import host_port
+from e2e.framework.host import Host, host_port
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from e2e.framework.host import Host
 
 #: With "fall 1" and "rise 1", a server's status is the result of its latest check.
 _CONFIG = """

@@ -3,12 +3,10 @@
 import contextlib
 import dataclasses
 import http.client
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Iterable, Mapping
+from typing import Literal
 
 from e2e.framework.shell import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 Family = Literal["IPv4", "IPv6"]
 

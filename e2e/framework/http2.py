@@ -2,20 +2,16 @@
 
 import contextlib
 import dataclasses
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
-from e2e.framework.host import host_port
+from e2e.framework.docker import Docker
+from e2e.framework.host import Host, host_port
+from e2e.framework.services import Service
 from e2e.framework.traffic import from_each
 from e2e.framework.workloads import Workload, deployment_object
+from e2e.providers.kind import KindCluster
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from e2e.framework.docker import Docker
-    from e2e.framework.host import Host
-    from e2e.framework.services import Service
-    from e2e.providers.kind import KindCluster
 
 _IMAGE = "onenth-e2e/http2:latest"
 _PODS = ROOT / "e2e/pods"

@@ -2,19 +2,14 @@
 
 import contextlib
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import yaml
 
-from e2e.framework.kubectl import SYSTEM
+from e2e.framework.cluster import Cluster
+from e2e.framework.kubectl import SYSTEM, Object
 from e2e.framework.manifests import pod_spec
 from e2e.framework.shell import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.kubectl import Object
 
 #: Zero tells kube-proxy to leave a setting alone. The nodes are containers that share the test
 #: machine's conntrack limits, so kube-proxy must not change those limits.

@@ -1,15 +1,13 @@
 """Run kubectl with a fixed kubeconfig."""
 
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 from e2e.framework.host import Host, by_family
 from e2e.framework.shell import run, wait_for
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 #: The namespace in which tests create their pods and Services.
 NAMESPACE = "onenth-e2e"

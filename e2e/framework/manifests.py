@@ -1,15 +1,12 @@
 """Render the manifests in deploy/ for the end-to-end tests."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from e2e.framework.agents import METRICS_PORT
+from e2e.framework.kubectl import Object
 from tests.support.deploy import helm
 from tests.support.deploy.kustomize import render
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from e2e.framework.kubectl import Object
 
 #: The agent's sync period in seconds. It is shorter than the default of 30 so that tests spend less
 #: time waiting for the agent to repair damaged rules.

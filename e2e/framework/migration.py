@@ -8,25 +8,20 @@ import contextlib
 import functools
 import itertools
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 from e2e.framework.agents import SELECTOR
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Host
 from e2e.framework.kubectl import NAMESPACE, SYSTEM
-from e2e.framework.services import expose
+from e2e.framework.services import Service, expose
 from e2e.framework.shell import run, wait_equal
 from e2e.framework.traffic import assert_no_failures, connect, load
+from e2e.framework.workloads import Workload
+from tests.support.deploy.guides import Section
 from tests.support.kubectl_onenth.plugin import install_plugin
 from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Host
-    from e2e.framework.services import Service
-    from e2e.framework.workloads import Workload
-    from tests.support.deploy.guides import Section
 
 
 class Operator:

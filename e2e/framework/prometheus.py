@@ -8,19 +8,16 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import yaml
 
+from e2e.framework.cluster import Cluster
 from e2e.framework.manifests import alert_rules
 from e2e.framework.shell import wait_for
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from e2e.framework.cluster import Cluster
 
 #: The scrape and rule evaluation interval. Prometheus also caps the scrape timeout at this value.
 _INTERVAL = "5s"

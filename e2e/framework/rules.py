@@ -2,18 +2,14 @@
 
 import functools
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from agent.diagnostics.readers.nftables import Table, read_destinations
 from agent.proxy.iptables.rules import chain_names
+from e2e.framework.cluster import Cluster
+from e2e.framework.host import Family, Host
+from e2e.framework.services import Service
 from e2e.framework.shell import run, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from e2e.framework.cluster import Cluster
-    from e2e.framework.host import Family, Host
-    from e2e.framework.services import Service
 
 TOOLS: dict[Family, str] = {"IPv4": "iptables", "IPv6": "ip6tables"}
 

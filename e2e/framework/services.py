@@ -2,17 +2,12 @@
 
 import dataclasses
 import secrets
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from e2e.framework.host import by_family
-from e2e.framework.workloads import PORT, TEST_LABEL
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from e2e.framework.host import Family
-    from e2e.framework.kubectl import Object
-    from e2e.framework.workloads import Workload
+from e2e.framework.host import Family, by_family
+from e2e.framework.kubectl import Object
+from e2e.framework.workloads import PORT, TEST_LABEL, Workload
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,13 +1,10 @@
 """Run subprocesses and poll for conditions in the end-to-end tests."""
 
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
 #: The default timeout for commands and polling, in seconds. It is generous enough that only a
 #: failing test reaches it, even on a busy machine.

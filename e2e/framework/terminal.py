@@ -2,19 +2,15 @@
 
 import contextlib
 import secrets
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
+from e2e.framework.docker import Docker
 from e2e.framework.shell import run
 from e2e.providers.kind import node_image
 from e2e.providers.node_image.build import install_kind
 from tests.support import programs
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from e2e.framework.docker import Docker
 
 
 class Terminal:

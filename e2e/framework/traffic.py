@@ -5,16 +5,13 @@ import dataclasses
 import json
 import select
 import subprocess
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
 
+from e2e.framework.host import Host
 from e2e.framework.shell import TIMEOUT, CommandError, run
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from e2e.framework.host import Host
 
 _LOAD = ROOT / "e2e/pods/load.py"
 _RESOLVE = ROOT / "e2e/pods/resolve.py"

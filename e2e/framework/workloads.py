@@ -1,15 +1,11 @@
 """Manifests for echo server Deployments, and helpers to scale and restart any Deployment."""
 
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
+from e2e.framework.host import Host
 from e2e.framework.kubectl import NAMESPACE, Kubectl, Object, is_ready
 from e2e.framework.shell import wait_equal
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from e2e.framework.host import Host
 
 #: The echo servers listen on this port for both TCP and UDP.
 PORT = 8080

@@ -3,24 +3,19 @@
 import contextlib
 import os
 import secrets
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
 
 import yaml
 
 from e2e.framework.cluster import Cluster
-from e2e.framework.docker import IMAGE, NEXT, PID_FILE
-from e2e.framework.kubectl import SYSTEM, is_ready
+from e2e.framework.docker import IMAGE, NEXT, PID_FILE, Docker
+from e2e.framework.kubectl import SYSTEM, Object, is_ready
 from e2e.framework.manifests import agent_objects, containers, pod_spec
 from e2e.framework.shell import run, wait_for
 from e2e.providers.node_image.build import build_node_image, install_kind
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from e2e.framework.docker import Docker
-    from e2e.framework.kubectl import Object
 
 PUBLISHED_IMAGE = (
     "kindest/node:v1.34.3@sha256:08497ee19eace7b4b5348db5c6a1591d7752b164530a36f855cb0f2bdcbadd48"

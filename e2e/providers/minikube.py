@@ -1,18 +1,13 @@
 """Create a minikube cluster in a new profile for the e2e tests (``--provider minikube``)."""
 
 import secrets
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from e2e.framework.cluster import Cluster
-from e2e.framework.docker import IMAGE, NEXT
+from e2e.framework.docker import IMAGE, NEXT, Docker
 from e2e.framework.manifests import agent_objects
 from e2e.framework.shell import run
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from e2e.framework.docker import Docker
 
 
 class MinikubeCluster(Cluster):

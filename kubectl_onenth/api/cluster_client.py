@@ -2,11 +2,13 @@
 
 import functools
 import re
+import socket
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
+from kubernetes.client import ApiClient
 
 from agent.errors import InspectionError
 from agent.proxy.cluster.api_errors import ReadTimeoutError, StatusError
@@ -15,21 +17,13 @@ from agent.proxy.cluster.deep_json import decode_json
 from agent.proxy.cluster.objects import LABEL_SERVICE_NAME, Key, Kind, Service, identify
 from agent.proxy.cluster.source import ApiError, SourceError
 from agent.text import truncate
+from kubectl_onenth.api.kubeconfig import KubeContext
 from kubectl_onenth.objects.dns import KubeletDns
 from kubectl_onenth.objects.network_policies import NetworkPolicy
 from kubectl_onenth.objects.nodes import KUBE_PROXY_SELECTORS, NodeObject
 from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.objects.readiness import EventObject
 from kubectl_onenth.objects.service_facts import ServiceFacts, ServiceWithSelector, SliceWithPods
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Iterator
-
-    from kubernetes.client import ApiClient
-
-    from kubectl_onenth.api.kubeconfig import KubeContext
-
 
 #: Maximum size of a list response. A list of 5,000 Nodes is about 100 MB.
 _MAX_LIST_BYTES = 512 * 2**20

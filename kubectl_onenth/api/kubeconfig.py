@@ -2,16 +2,14 @@
 
 import contextlib
 import os
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.errors import InspectionError
 from agent.proxy.cluster import credentials
 from agent.proxy.cluster.exec_plugin import ExecPluginError
 from agent.proxy.cluster.kubeconfig import Kubeconfig, Selection, read_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _DEFAULT_PATH = "~/.kube/config"
 

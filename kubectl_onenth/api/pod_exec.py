@@ -11,9 +11,10 @@ while waiting 30 s for a dead node's kubelet.
 """
 
 import contextlib
+import socket
 import time
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -22,15 +23,9 @@ import websocket
 from agent.diagnostics.probe.model import CLOSED_PORT
 from agent.errors import InspectionError
 from agent.text import truncate
-from kubectl_onenth.api.cluster_client import LOGIN_REMEDY, PERMISSIONS_REMEDY
+from kubectl_onenth.api.cluster_client import LOGIN_REMEDY, PERMISSIONS_REMEDY, ClusterClient
 from kubectl_onenth.objects.nodes import AGENT_CONTAINER
 from kubectl_onenth.reports.responses import CommandOutput, NoResponse, NoResponseCause
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Mapping, Sequence
-
-    from kubectl_onenth.api.cluster_client import ClusterClient
 
 #: Maximum bytes received per connection. ``onenth top`` prints about 15 MB for 5,000 Services.
 MAX_OUTPUT = 32 * 2**20

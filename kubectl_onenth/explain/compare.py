@@ -1,27 +1,22 @@
 """Compare what the nodes report with the API objects, and one round with another."""
 
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from agent.addresses import split_endpoint
+from agent.diagnostics.node_report import NodeReport
 from agent.diagnostics.probe.model import ProbeReport
-from agent.diagnostics.programmed import Absence
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
+from agent.diagnostics.target import ConnectTarget, Destination
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.report.checks.findings import repeated_findings
 from agent.text import truncate
 from kubectl_onenth.explain.evidence import Difference, Evidence
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from agent.diagnostics.node_report import NodeReport
-    from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.diagnostics.target import ConnectTarget, Destination
-    from kubectl_onenth.explain.facts import Facts
-    from kubectl_onenth.objects.nodes import ClusterNode
-    from kubectl_onenth.objects.service_facts import ServiceEndpoint
+from kubectl_onenth.explain.facts import Facts
+from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.objects.service_facts import ServiceEndpoint
 
 NO_RULES = "no rule matches this address and port"
 DELETED = "the rules of a deleted Service or port remain"

@@ -2,24 +2,19 @@
 
 import dataclasses
 import functools
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
-from agent.diagnostics.probe.model import Connection, ConnectResult
+from agent.diagnostics.node_report import NodeReport
+from agent.diagnostics.probe.judge import Cell, Judge
+from agent.diagnostics.probe.model import Connection, ConnectResult, ProbeResult
+from agent.diagnostics.target import ConnectTarget, Destination
 from agent.text import unique
+from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint
-from kubectl_onenth.reports.responses import successful_responses
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from agent.diagnostics.node_report import NodeReport
-    from agent.diagnostics.probe.judge import Cell, Judge
-    from agent.diagnostics.probe.model import ProbeResult
-    from agent.diagnostics.target import ConnectTarget, Destination
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.reports.responses import NoResponse
+from kubectl_onenth.reports.responses import NoResponse, successful_responses
 
 _OTHER_PROTOCOL = {"tcp": "udp", "udp": "tcp"}
 

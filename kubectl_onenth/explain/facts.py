@@ -7,33 +7,26 @@ the client's connections start or enter the cluster.
 
 import dataclasses
 import functools
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from agent.addresses import contains
-from agent.diagnostics.probe.model import Origin, Source
-from agent.diagnostics.target import ConnectTarget
+from agent.addresses import Family, contains
+from agent.diagnostics.probe.model import Origin, ProbeResult, Source
+from agent.diagnostics.target import ConnectTarget, Destination, ExplainTarget
+from agent.proxy.cluster.objects import Key
 from agent.text import unique
 from kubectl_onenth.explain.evidence import Evidence
-from kubectl_onenth.objects.network_policies import Direction
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from agent.addresses import Family
-    from agent.diagnostics.probe.model import ProbeResult
-    from agent.diagnostics.target import Destination, ExplainTarget
-    from agent.proxy.cluster.objects import Key
-    from kubectl_onenth.objects.dns import KubeletDns
-    from kubectl_onenth.objects.network_policies import NetworkPolicy
-    from kubectl_onenth.objects.nodes import ClusterNode, NodeSample
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.readiness import EventObject
-    from kubectl_onenth.objects.service_facts import (
-        PodIndex,
-        PortSpec,
-        ServiceEndpoint,
-        ServiceFacts,
-    )
+from kubectl_onenth.objects.dns import KubeletDns
+from kubectl_onenth.objects.network_policies import Direction, NetworkPolicy
+from kubectl_onenth.objects.nodes import ClusterNode, NodeSample
+from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.readiness import EventObject
+from kubectl_onenth.objects.service_facts import (
+    PodIndex,
+    PortSpec,
+    ServiceEndpoint,
+    ServiceFacts,
+)
 
 #: Maximum number of distinct label sets to match against NetworkPolicies.
 _MAX_WORKLOADS = 100

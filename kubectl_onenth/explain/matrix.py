@@ -6,27 +6,29 @@ That package's docstring says which probes are sent, and what their results mean
 import datetime as dt
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Judge
-from agent.diagnostics.probe.model import MAX_CONNECTIONS, MAX_ENDPOINTS, Origin, Outcome
+from agent.diagnostics.probe.model import (
+    MAX_CONNECTIONS,
+    MAX_ENDPOINTS,
+    Origin,
+    Outcome,
+    Path,
+    ProbeResult,
+)
+from agent.diagnostics.target import Destination
 from agent.text import group_by, unique
 from kubectl_onenth.explain.compare import ejections, rule_for
 from kubectl_onenth.explain.evidence import can_be_tried
+from kubectl_onenth.explain.facts import CheckedPort, Facts
 from kubectl_onenth.objects.network_policies import policy_list
-from kubectl_onenth.objects.nodes import MAX_NODES
+from kubectl_onenth.objects.nodes import MAX_NODES, ClusterNode
+from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.objects.readiness import why_not_ready
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.diagnostics.probe.model import Path, ProbeResult
-    from agent.diagnostics.target import Destination
-    from kubectl_onenth.explain.facts import CheckedPort, Facts
-    from kubectl_onenth.objects.nodes import ClusterNode
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.service_facts import ServiceEndpoint
+from kubectl_onenth.objects.service_facts import ServiceEndpoint
 
 #: Maximum number of nodes that also send as a pod, and that probe each sampled endpoint.
 MAX_SAMPLE_NODES = 5

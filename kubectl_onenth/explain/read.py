@@ -6,6 +6,7 @@ the result says so in a caveat, so that a user with limited permissions still ge
 
 import contextlib
 import itertools
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -13,30 +14,28 @@ from msgspec.structs import replace
 from agent.addresses import Family, parse_ip
 from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.probe.plan import take_in_turn
-from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind, describe_left_out
+from agent.diagnostics.target import (
+    PROTOCOLS,
+    Destination,
+    DestinationKind,
+    ExplainTarget,
+    describe_left_out,
+)
 from agent.errors import InspectionError
-from agent.proxy.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, is_proxied, key_of
+from agent.proxy.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, Service, is_proxied, key_of
 from agent.proxy.state.store import Store
 from agent.text import abbreviate_list, unique
-from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, Facts
+from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, ExplainRequest, Facts
 from kubectl_onenth.explain.read_dns import read_dns
+from kubectl_onenth.objects.network_policies import NetworkPolicy
 from kubectl_onenth.objects.nodes import ClusterNode, NodeSample, nodes_to_check, take_sample
-from kubectl_onenth.objects.pod_object import ips_by_family, labels_text
-from kubectl_onenth.objects.readiness import pods_by_state
-from kubectl_onenth.objects.service_facts import PodIndex, port_destinations
+from kubectl_onenth.objects.pod_object import PodObject, ips_by_family, labels_text
+from kubectl_onenth.objects.readiness import EventObject, pods_by_state
+from kubectl_onenth.objects.service_facts import PodIndex, ServiceFacts, port_destinations
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.diagnostics.target import ExplainTarget
-    from agent.proxy.cluster.objects import Service
     from kubectl_onenth.api.agent_runner import AgentRunner
     from kubectl_onenth.api.cluster_client import ClusterClient
-    from kubectl_onenth.explain.facts import ExplainRequest
-    from kubectl_onenth.objects.network_policies import NetworkPolicy
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.readiness import EventObject
-    from kubectl_onenth.objects.service_facts import ServiceFacts
 
 #: Maximum number of destinations to check, of each of these kinds.
 _MAX_INTERNAL_DESTINATIONS = 100

@@ -4,18 +4,16 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family, is_loopback
-from agent.diagnostics.target import Destination, DestinationKind
+from agent.diagnostics.target import Destination, DestinationKind, ExplainTarget
 from agent.errors import InspectionError
 from agent.proxy.cluster.objects import key_of
-from kubectl_onenth.explain.facts import CheckedPort, DnsFacts
+from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts
 from kubectl_onenth.objects import dns
 from kubectl_onenth.objects.pod_object import ips_by_family
+from kubectl_onenth.objects.service_facts import ServiceFacts
 
 if TYPE_CHECKING:
-    from agent.diagnostics.target import ExplainTarget
     from kubectl_onenth.api.cluster_client import ClusterClient
-    from kubectl_onenth.explain.facts import Client
-    from kubectl_onenth.objects.service_facts import ServiceFacts
 
 _DNS_PORT = 53
 

@@ -11,21 +11,25 @@ The verdict says "connections pass" only if every cell of the matrix passed.
 
 import itertools
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from agent.diagnostics.node_report import NodeReport
 from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.judge import Verdict
 from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin
 from agent.diagnostics.programmed import Absence
+from agent.diagnostics.target import Destination
 from agent.proxy.state.model import Algorithm
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault, nodes_text
 from kubectl_onenth.explain.checks.rules import describe_difference
 from kubectl_onenth.explain.compare import rule_for
 from kubectl_onenth.explain.evidence import can_be_tried
+from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.explain.matrix import MAX_SAMPLE_NODES
+from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     OverallResult,
@@ -44,14 +48,6 @@ from kubectl_onenth.reports.lines import (
     pod_list,
     table,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from agent.diagnostics.node_report import NodeReport
-    from agent.diagnostics.target import Destination
-    from kubectl_onenth.explain.facts import Facts
-    from kubectl_onenth.objects.nodes import ClusterNode
 
 #: Maximum number of a node's remarks on what it skipped.
 _MAX_SKIPPED = 5

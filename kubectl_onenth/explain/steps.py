@@ -6,6 +6,7 @@ If a rollout replaces every pod in the meantime, the report may name only the sy
 """
 
 import dataclasses
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -15,6 +16,8 @@ from kubectl_onenth.explain import probe
 from kubectl_onenth.explain.checks import dns, listeners, pods, probes, rules, service
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
 from kubectl_onenth.explain.compare import repeated_evidence, without_passing_differences
+from kubectl_onenth.explain.evidence import Evidence
+from kubectl_onenth.explain.facts import ExplainRequest, Facts
 from kubectl_onenth.explain.matrix import make_judge
 from kubectl_onenth.explain.read import ObjectReader
 from kubectl_onenth.explain.report import ExplainReport, explain_report
@@ -22,11 +25,7 @@ from kubectl_onenth.reports.cluster_report import unchecked_nodes
 from kubectl_onenth.reports.responses import NoResponseCause
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
     from kubectl_onenth.api.agent_runner import AgentRunner
-    from kubectl_onenth.explain.evidence import Evidence
-    from kubectl_onenth.explain.facts import ExplainRequest, Facts
 
 #: Order matters. The first failure found becomes the report's headline, so checks for root causes
 #: must come before checks for their symptoms. Without a failure, the same goes for notes.

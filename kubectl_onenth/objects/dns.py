@@ -4,17 +4,13 @@ Source: https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
 from agent.addresses import parse_ip
 from agent.proxy.cluster.objects import Struct
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.pod_object import PodObject
 
 #: The name of the cluster DNS Service under kubeadm and most providers.
 DNS_SERVICE = "kube-system/kube-dns"

@@ -4,15 +4,12 @@ Source: https://kubernetes.io/docs/concepts/services-networking/network-policies
 """
 
 import enum
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from agent.proxy.cluster.objects import Meta, Struct
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.pod_object import PodObject
 
 
 class Direction(enum.Enum):

@@ -1,7 +1,8 @@
 """Pair each of the cluster's Nodes with the onenth agent pod that runs on it."""
 
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -9,10 +10,6 @@ from agent.diagnostics.probe.plan import shuffled, take_in_turn
 from agent.proxy.cluster.objects import LABEL_ZONE, Meta, NodeAddress, Struct
 from agent.text import group_by
 from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
 
 #: The agent's pod label and container name. Both must match the manifests and the Helm chart.
 AGENT_SELECTOR = "app.kubernetes.io/name=onenth"

@@ -1,16 +1,11 @@
 """The kubectl plugin's view of a Kubernetes Pod: its IPs, labels, ports and container states."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from agent.addresses import parse_ip
+from agent.addresses import Family, parse_ip
 from agent.proxy.cluster.objects import Meta, Struct
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from agent.addresses import Family
 
 #: Labels that Kubernetes adds automatically, and that can differ between pods of one workload.
 _GENERATED_LABELS = {

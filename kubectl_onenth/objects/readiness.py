@@ -1,14 +1,10 @@
 """Explain why a pod is not ready, based on its conditions, container statuses and Events."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from agent.proxy.cluster.objects import Struct
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
+from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
 
 #: Events that add nothing to the pod's status, or that are out of date once it has a node.
 _UNHELPFUL_REASONS = {"BackOff", "FailedScheduling"}

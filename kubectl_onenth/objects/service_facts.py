@@ -6,17 +6,25 @@ reads fields that the agent ignores, such as the selector and the pod behind eac
 A *DNS-only* Service is headless or an ExternalName, and so has no rules on the nodes.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from agent.addresses import Family, bracketed, parse_ip
-from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
+from agent.diagnostics.target import (
+    ConnectTarget,
+    Destination,
+    DestinationKind,
+    ExplainTarget,
+    matching_ports,
+)
 from agent.proxy.cluster.objects import (
     LABEL_PROXY_NAME,
     LABEL_SERVICE_NAME,
     EndpointSlice,
     Port,
+    Service,
     SliceEndpoint,
     Struct,
     key_of,
@@ -28,18 +36,12 @@ from agent.proxy.state.external_addresses import (
     NO_CLIENTS,
     source_ranges_of,
 )
+from agent.proxy.state.model import Endpoint, FailoverLevel, ServicePort
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.state.topology import Topology, ready_or_draining, select, topology
 from agent.text import abbreviate_list, pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from agent.diagnostics.target import ExplainTarget
-    from agent.proxy.cluster.objects import Service
-    from agent.proxy.state.model import Endpoint, FailoverLevel, ServicePort
-    from kubectl_onenth.objects.nodes import ClusterNode
-    from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.objects.pod_object import PodObject
 
 #: Limit on the endpoints * ports that are read of a Service that has too many for one node.
 _MAX_ENDPOINTS = 200_000

@@ -5,8 +5,8 @@ checked.
 """
 
 import enum
-from collections.abc import Hashable
-from typing import TYPE_CHECKING, Self
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import Self
 
 import msgspec
 
@@ -14,9 +14,6 @@ from agent.text import pluralize, truncate
 from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 
 class OverallResult(enum.Enum):

@@ -1,21 +1,16 @@
 """Merge the nodes' failing Services into one table, for ``status`` and ``top``."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from agent.errors import InspectionError
 from agent.proxy.state.failures import MISDIRECTED_REASONS, first_named
-from agent.report.agent_status import QUIET_SECONDS, FailureCount, worst_first
+from agent.report.agent_status import QUIET_SECONDS, FailingService, FailureCount, worst_first
 from agent.text import abbreviate_list, group_by, truncate, unique
+from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.reports.lines import Line, first_items, format_age, node_list, table
 from kubectl_onenth.reports.responses import check_counts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from agent.report.agent_status import FailingService
-    from kubectl_onenth.objects.pod_object import PodObject
 
 _MAX_ROWS = 20
 #: The pods of up to this many nodes are listed in order to name clients.

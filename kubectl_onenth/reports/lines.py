@@ -4,14 +4,11 @@ Much of the content comes from nodes and is untrusted, so it must go through ``p
 reaches a terminal. Throughout, ``wide`` means ``-o wide``, which turns off abbreviation.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from agent.text import MAX_NAMES, abbreviate_list, pluralize, unique, wrap_paragraph
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from kubectl_onenth.objects.service_facts import ServiceEndpoint
+from kubectl_onenth.objects.service_facts import ServiceEndpoint
 
 #: The number of items that a long section is cut down to, unless ``-o wide`` is given.
 MAX_ITEMS = 5

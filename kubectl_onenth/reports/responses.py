@@ -6,18 +6,13 @@ plugin.
 
 import enum
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
 from agent.build import build_version
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from kubectl_onenth.objects.nodes import ClusterNode
-
+from kubectl_onenth.objects.nodes import ClusterNode
 
 _MAX_COUNT = 2**64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")

@@ -1,7 +1,7 @@
 """Build the report for ``kubectl onenth status``: a table of each node agent's health."""
 
 import datetime as dt
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -12,6 +12,7 @@ from agent.report.agent_status import (
     Status,
 )
 from agent.text import abbreviate_list, truncate
+from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     NodeNote,
@@ -30,11 +31,6 @@ from kubectl_onenth.reports.failing_services import (
 from kubectl_onenth.reports.lines import Line, format_age, format_node_count, table
 from kubectl_onenth.reports.responses import NoResponse, check_counts
 from kubectl_onenth.reports.unserved import merge_unserved
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from kubectl_onenth.objects.nodes import ClusterNode
 
 HEALTHY = "Healthy"
 _COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")

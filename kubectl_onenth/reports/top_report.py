@@ -1,6 +1,6 @@
 """Build the report for ``kubectl onenth top``: connections per endpoint, summed across nodes."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -10,6 +10,7 @@ from agent.linux.nft.chain import MAX_COMMENT
 from agent.proxy.state.failures import OUTAGE_REASONS
 from agent.report.agent_status import FailingService
 from agent.text import pluralize, truncate
+from kubectl_onenth.objects.service_facts import ServiceFacts
 from kubectl_onenth.reports.cluster_report import ClusterReport, assess
 from kubectl_onenth.reports.failing_services import (
     FailingRow,
@@ -26,13 +27,12 @@ from kubectl_onenth.reports.lines import (
     section,
     table,
 )
-from kubectl_onenth.reports.responses import check_counts, check_endpoints, successful_responses
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from kubectl_onenth.objects.service_facts import ServiceFacts
-    from kubectl_onenth.reports.responses import NoResponse
+from kubectl_onenth.reports.responses import (
+    NoResponse,
+    check_counts,
+    check_endpoints,
+    successful_responses,
+)
 
 _COLUMNS = ("SERVICE", "NEW/S", "SHARE", "TOTAL", "EST", "UNANS", "STATE")
 _FAILURE_PHRASES = {

@@ -1,14 +1,10 @@
 """Merge the addresses and ports that the nodes refuse to serve, for ``status`` and ``verify``."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
+from agent.report.agent_status import UnservedPart
 from agent.text import abbreviate_list, truncate, unique
 from kubectl_onenth.reports.cluster_report import NodeNote, group_notes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from agent.report.agent_status import UnservedPart
 
 
 def merge_unserved(by_node: Mapping[str, Iterable[UnservedPart]]) -> tuple[str, list[NodeNote]]:

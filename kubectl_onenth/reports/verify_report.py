@@ -4,7 +4,7 @@ The plugin runs ``onenth verify`` on each node. This module merges the results, 
 once with the affected nodes.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -29,13 +29,14 @@ from kubectl_onenth.reports.lines import (
     node_list,
     paragraph,
 )
-from kubectl_onenth.reports.responses import InvalidResponseError, decode_json, successful_responses
+from kubectl_onenth.reports.responses import (
+    CommandOutput,
+    InvalidResponseError,
+    NoResponse,
+    decode_json,
+    successful_responses,
+)
 from kubectl_onenth.reports.unserved import merge_unserved
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from kubectl_onenth.reports.responses import CommandOutput, NoResponse
 
 #: A node probes no more addresses than this. Each one that it reports can cost API requests.
 _MAX_SUSPECTS = 12

@@ -7,7 +7,8 @@ golden file were recorded from a real kube-proxy.
 
 import copy
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,12 +16,7 @@ from agent.addresses import Family
 from agent.proxy.state.health_check_ports import HealthCheckPortState
 from tests.parity.__main__ import main
 from tests.parity.written import WRITTEN
-from tests.support.parity_cases import build, differences, golden_file, load_cases
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.parity_cases import Case
+from tests.support.parity_cases import Case, build, differences, golden_file, load_cases
 
 
 def health_checks(case: Case) -> tuple[dict[str, int], dict[str, int]]:

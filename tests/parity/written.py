@@ -10,12 +10,11 @@ To simulate a large cluster, ``extraEndpoints: N`` adds a Service with N unready
 import copy
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import yaml
 
-if TYPE_CHECKING:
-    from tests.support.parity_cases import Case
+from tests.support.parity_cases import Case
 
 OWN = Path(__file__).parent / "own"
 

@@ -3,15 +3,12 @@
 The default Service is shop/web. For plain JSON dictionaries, use ``tests.support.objects``.
 """
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Node, Service
 from tests.support import objects
 from tests.support.objects import convert
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 NODE = "node-a"
 

@@ -5,7 +5,8 @@ destination that clients connect to, such as a cluster IP and port, to the Servi
 endpoints behind it. ``NodePeers`` tracks the other nodes and the endpoints on them.
 """
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -19,9 +20,6 @@ from agent.proxy.state.store import Store
 from agent.proxy.sync.events import DestinationsChanged
 from tests.support import decoded
 from tests.support.clock import Clock
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 A, B, C, D = (f"10.1.0.{number}" for number in range(1, 5))
 WEB = decoded.key()

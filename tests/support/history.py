@@ -2,15 +2,12 @@
 
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support import programs
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: Add a commit when users have stored something that none of these writes.
 EARLIER_COMMITS = (

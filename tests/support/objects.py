@@ -2,15 +2,13 @@
 
 import copy
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import msgspec
 
 from agent.proxy.cluster.objects import Kind, decode
 from agent.proxy.cluster.objects import Object as Decoded
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 #: The agent under test runs on ``NODE``.
 NODE = "node-1"

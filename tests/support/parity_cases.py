@@ -10,13 +10,15 @@ import gzip
 import json
 import os
 import re
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
 from agent.proxy.iptables.rules.base_chains import INPUT_FIREWALL, NODE_PORTS_COMMENT, NOT_LOOPBACK
 from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.proxy.state.store import Store
 from tests.support.fakes.dumps import desired_tables
@@ -24,12 +26,7 @@ from tests.support.objects import convert
 from tests.support.paths import ROOT
 from tests.support.user_env import original_value
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from agent.proxy.state.model import NodeConfig
-
-    AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
+AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
 
 Case = dict[str, Any]
 RulesByTable = dict[str, dict[str, list[str]]]

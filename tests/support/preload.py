@@ -1,10 +1,7 @@
 """Build the libraries that tests inject into a process with LD_PRELOAD."""
 
 import subprocess
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 
 def build_library(source: Path, directory: Path) -> Path:

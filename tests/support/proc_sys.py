@@ -1,13 +1,10 @@
 """A temporary directory that stands in for /proc/sys."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
+
+import pytest
 
 from agent.linux import sysctl
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
 
 
 def redirect_sysctls(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

@@ -5,14 +5,11 @@
 
 import os
 import shutil
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TOOLS = ROOT / ".tools/bin"
 #: If this environment variable is set, a missing program fails the test instead of skipping it.

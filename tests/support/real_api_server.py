@@ -7,23 +7,20 @@ import shutil
 import signal
 import subprocess
 import threading
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Literal, Self
+from pathlib import Path
+from typing import Literal, Self
 
 import urllib3
 import yaml
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support import programs
 from tests.support.fakes import certificates
 from tests.support.kubeconfig import single_context
+from tests.support.objects import Object
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.objects import Object
 
 #: The users that tests can authenticate as. ``proxy`` has kube-proxy's ClusterRole. ``tenant`` has
 #: no role until a test grants one.

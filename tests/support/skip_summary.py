@@ -6,12 +6,9 @@ and "needs kubectl: run X" become the single line "2 without helm, kubectl: run 
 
 import re
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    import pytest
+import pytest
 
 _NEEDS = re.compile(r"needs (?P<what>.+?): (?P<remedy>.+)", re.DOTALL)
 

@@ -1,10 +1,8 @@
 """Wait for a condition, or check that it stays true."""
 
 import time
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any
 
 #: Default timeout in seconds. Only a failing test waits this long, so it can be generous enough
 #: for the agent to start on an overloaded machine.

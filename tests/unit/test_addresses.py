@@ -1,6 +1,6 @@
 """Tests for parsing IPs and CIDRs as leniently as Kubernetes does, into one canonical form."""
 
-from typing import TYPE_CHECKING
+import ipaddress
 
 import pytest
 from hypothesis import given
@@ -15,9 +15,6 @@ from agent.addresses import (
     parse_ip,
     prefix_length,
 )
-
-if TYPE_CHECKING:
-    import ipaddress
 
 V4, V6 = Family.V4, Family.V6
 

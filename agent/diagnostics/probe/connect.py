@@ -5,7 +5,6 @@ TCP connections are closed without sending data. UDP endpoints get an empty data
 
 import select
 import socket
-from typing import TYPE_CHECKING
 
 from agent.addresses import split_endpoint
 from agent.diagnostics.probe.model import (
@@ -15,9 +14,7 @@ from agent.diagnostics.probe.model import (
     ConnectResult,
     DnsResponse,
 )
-
-if TYPE_CHECKING:
-    from agent.diagnostics.target import ConnectTarget
+from agent.diagnostics.target import ConnectTarget
 
 
 def connect(target: ConnectTarget, name: str = "") -> Connection:

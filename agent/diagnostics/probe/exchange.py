@@ -2,21 +2,15 @@
 
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from agent.diagnostics.probe import packets
-from agent.diagnostics.probe.model import RUN_MASK, Origin
-from agent.diagnostics.probe.send import ANSWER_SECONDS, pod_answers
-from agent.diagnostics.probe.trace import DROP
+from agent.diagnostics.probe.model import RUN_MASK, Origin, Probe
+from agent.diagnostics.probe.send import ANSWER_SECONDS, Send, pod_answers
+from agent.diagnostics.probe.trace import DROP, Event, TraceSocket
 from agent.failover.packets import ACK, SYN
 from agent.proxy.state.model import TRACE_TABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.diagnostics.probe.model import Probe
-    from agent.diagnostics.probe.send import Send
-    from agent.diagnostics.probe.trace import Event, TraceSocket
 
 #: How long to wait for replies.
 _REPLY_SECONDS = 1.5

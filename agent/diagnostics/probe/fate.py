@@ -10,8 +10,9 @@ import errno
 import functools
 import itertools
 import re
+from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from pyroute2 import IPRoute
@@ -20,7 +21,8 @@ from agent.addresses import Family, is_loopback
 from agent.diagnostics.probe.model import TAKEN, Fate, Outcome
 from agent.diagnostics.probe.packets import RST
 from agent.diagnostics.probe.table import CHECKPOINTS
-from agent.diagnostics.probe.trace import DROP, QUEUE, STOLEN
+from agent.diagnostics.probe.trace import DROP, QUEUE, STOLEN, Event
+from agent.diagnostics.target import Destination
 from agent.errors import KernelError, NetlinkError
 from agent.linux.interface_addresses import interface_names
 from agent.linux.listeners import has_listener
@@ -28,18 +30,11 @@ from agent.linux.nftables_netlink import IPTABLES_TABLES
 from agent.linux.pod_links import pod_interfaces
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes
-from agent.linux.subprocess_runner import find
+from agent.linux.subprocess_runner import Runner, find
 from agent.linux.sysctl import read_int
 from agent.proxy.node_addresses import list_node_addresses
 from agent.proxy.state.model import TRACE_TABLE
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.diagnostics.probe.trace import Event
-    from agent.diagnostics.target import Destination
-    from agent.linux.subprocess_runner import Runner
 
 #: The chains and tables in which known engines enforce NetworkPolicies. Calico's are those to and
 #: from a workload, and those of its policies and profiles. With nftables, it adds a prefix.

@@ -8,21 +8,26 @@ Before it, ``follow`` combines what the nodes saw of each probe into one result.
 import dataclasses
 import enum
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from agent.addresses import split_endpoint
-from agent.diagnostics.probe.model import TAKEN, Fate, Origin, Outcome, ProbeResult
+from agent.diagnostics.probe.model import (
+    TAKEN,
+    Connection,
+    Fate,
+    Origin,
+    Outcome,
+    Path,
+    Probe,
+    ProbeReport,
+    ProbeResult,
+    Source,
+)
 from agent.diagnostics.probe.plan import MAX_PROBES
-from agent.diagnostics.target import DestinationKind
+from agent.diagnostics.target import Destination, DestinationKind
 from agent.text import abbreviate_list, group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from agent.diagnostics.probe.model import Connection, Path, Probe, ProbeReport, Source
-    from agent.diagnostics.target import Destination
 
 #: A match on the source address, as iptables or nft prints it.
 _SOURCE_MATCH = re.compile(r" -s | --src-range | --match-set \S+ src |\bip6? saddr ")

@@ -7,17 +7,12 @@ Each *cell* gets one probe. The package's docstring gives the reasons for this p
 
 import itertools
 import secrets
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK, Origin, Path, Probe, Source
+from agent.diagnostics.target import ConnectTarget, Destination
 from agent.text import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from agent.diagnostics.target import ConnectTarget, Destination
-
 
 #: The pause before the second round, which gives the agents time to apply a change.
 REPEAT_DELAY_SECONDS = 2.0

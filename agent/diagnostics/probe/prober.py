@@ -5,15 +5,15 @@ import functools
 import math
 import secrets
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
 from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
 from agent.diagnostics.probe.exchange import Journeys, Packet
 from agent.diagnostics.probe.fate import FateReader
-from agent.diagnostics.probe.model import Fate, Origin, Outcome, Probe, ProbeReport
-from agent.diagnostics.probe.send import find_ingress, injector, local_sender, smallest_mtu
+from agent.diagnostics.probe.model import Batch, Fate, Origin, Outcome, Probe, ProbeReport
+from agent.diagnostics.probe.send import Send, find_ingress, injector, local_sender, smallest_mtu
 from agent.diagnostics.probe.table import (
     Aim,
     Forgery,
@@ -23,23 +23,17 @@ from agent.diagnostics.probe.table import (
     undeclared_script,
 )
 from agent.diagnostics.probe.trace import TraceSocket
+from agent.diagnostics.target import Destination
 from agent.errors import KernelError, RestoreError
 from agent.linux.nft.runner import NftRunner
 from agent.linux.pod_links import pod_interfaces
 from agent.linux.routes import egress_interfaces, source_ip_for
+from agent.linux.subprocess_runner import Runner
 from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import list_node_addresses
 from agent.proxy.state.model import TRACE_TABLE
 from agent.text import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from agent.diagnostics.probe.model import Batch
-    from agent.diagnostics.probe.send import Send
-    from agent.diagnostics.target import Destination
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
 
 #: How long to keep listening after other nodes are due to send, in case they start late.
 _LISTEN_SECONDS = 3.5

@@ -14,7 +14,8 @@ import select
 import socket
 import struct
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
@@ -25,11 +26,8 @@ from agent.linux.netlink import FAMILIES
 from agent.linux.pyroute2_query import query
 from agent.migration import probe_leftovers
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    #: Sends an IP packet.
-    Send = Callable[[bytes], object]
+#: Sends an IP packet.
+Send = Callable[[bytes], object]
 
 _ETHERTYPES = {Family.V4: 0x0800, Family.V6: 0x86DD}
 _ETH_P_ALL = 3

@@ -12,16 +12,14 @@ therefore have a hyphen, except for those of hooks, which nft's own sample rules
 """
 
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
 from agent.linux.nftables_netlink import regular_chains, rule_counts, set_names
 from agent.proxy.state.model import TRACE_TABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
 
 #: Each of these hooks has a checkpoint of the same name.
 CHECKPOINTS = ("prerouting", "input", "forward", "output", "postrouting")

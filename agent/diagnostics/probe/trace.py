@@ -14,8 +14,9 @@ import socket
 import struct
 import time
 from collections import deque
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.addresses import Family
 from agent.diagnostics.probe.packets import Headers, decode
@@ -23,9 +24,6 @@ from agent.errors import KernelError, error_from_errno
 from agent.linux import netlink
 from agent.linux.nftables_netlink import decode_string
 from agent.linux.sysctl import read_int
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
 
 #: The names that nft uses for the ``NFPROTO_*`` numbers.
 _TABLE_FAMILIES = {1: "inet", 2: "ip", 5: "netdev", 7: "bridge", 10: "ip6"}

@@ -6,12 +6,13 @@ the port's chains.
 
 import functools
 import re
+from collections.abc import Callable, Iterable, Iterator
 from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.addresses import Family, canonical_addresses
+from agent.addresses import Family, SocketAddress, canonical_addresses
 from agent.diagnostics.programmed import (
     EndpointRule,
     ProgrammedDestination,
@@ -19,6 +20,7 @@ from agent.diagnostics.programmed import (
     shares,
 )
 from agent.linux import nftables_netlink
+from agent.linux.subprocess_runner import Runner
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables
@@ -37,12 +39,6 @@ from agent.proxy.iptables.rules.chain_names import (
 from agent.proxy.iptables.rules.service_chains import DispatchChain
 from agent.proxy.iptables.syntax.probability import denominator
 from agent.proxy.state.model import Algorithm
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from agent.addresses import SocketAddress
-    from agent.linux.subprocess_runner import Runner
 
 #: Captures consecutive rules of one of our chains, and its name.
 _CHAIN_RULES = re.compile(r"^(-A (KUBE-\S+) .*\n?(?:-A \2 .*\n?)*)", re.MULTILINE)

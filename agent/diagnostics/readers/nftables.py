@@ -7,12 +7,13 @@ chain*, with one rule per endpoint.
 import functools
 import re
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.addresses import Family, bracketed
+from agent.addresses import Family, SocketAddress, bracketed
 from agent.diagnostics.programmed import (
     EndpointRule,
     ProgrammedDestination,
@@ -24,16 +25,10 @@ from agent.linux import nftables_netlink
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.linux.nft.listing import Listing
 from agent.linux.nft.runner import NftRunner
+from agent.linux.subprocess_runner import Runner
 from agent.nftables.kernel.program import encode_key
 from agent.nftables.rules import chains
 from agent.text import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from agent.addresses import SocketAddress
-    from agent.linux.subprocess_runner import Runner
-
 
 #: How often to read an excerpt that has gaps before believing them.
 _ATTEMPTS = 3

@@ -13,17 +13,12 @@ import re
 import socket
 import struct
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping
 
 from agent.addresses import PROTOCOL_NUMBERS, Family, bracketed, canonical_addresses
 from agent.linux import nftables_netlink
 from agent.linux.netlink import FAMILIES, values
-from agent.linux.nftables_netlink import decode_string
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from agent.linux.nftables_netlink import Expression
+from agent.linux.nftables_netlink import Expression, decode_string
 
 _ELEMENT_KEY = 1
 _ELEMENT_DATA = 2

@@ -14,17 +14,12 @@ A reader's ``where`` is ``iptables-nft``, ``iptables-legacy`` or ``nftables``. I
 They raise KernelError if the rules can't be read.
 """
 
-from typing import TYPE_CHECKING
-
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.iptables import IptablesReader, find_iptables_rules
 from agent.diagnostics.readers.nftables import NftablesReader, find_nftables_rules
+from agent.linux.subprocess_runner import Runner
 from agent.migration.kube_proxy_process import kube_proxy_is_running
-
-if TYPE_CHECKING:
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
-
+from agent.proxy.config.settings import Config
 
 #: Read-only access to onenth's rules in one proxy mode. Other programs' rules are skipped.
 RuleReader = IptablesReader | NftablesReader

@@ -15,17 +15,14 @@ import argparse
 import errno
 import json
 import resource
+import socket
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 from agent.diagnostics.testbed.echo_server import PROTOCOLS, open_socket
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterable
 
 _FAILURES = {
     errno.ETIMEDOUT: "timeout",

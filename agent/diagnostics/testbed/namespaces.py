@@ -13,18 +13,15 @@ import select
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import msgspec
 from pyroute2 import netns
 
 from agent.linux.subprocess_runner import PYTHON_MODULE, python_environment
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 RUN_DIR = Path("/run/netns")
 _OWNED_NAME_PATTERN = re.compile(r"onenth-(?P<pid>[0-9]+)-.+")

@@ -21,17 +21,15 @@ outright, the next testbed cleans up after it.
 import contextlib
 import dataclasses
 import signal
+import subprocess
 import threading
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from types import FrameType
+from typing import Any, Self
 
 from agent.diagnostics.testbed import namespaces
 from agent.diagnostics.testbed.namespaces import Namespace
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Sequence
-    from types import FrameType
 
 #: An IPv4 and an IPv6 address.
 Pair = tuple[str, str]

@@ -3,19 +3,15 @@
 A missing table or set counts as empty. A failed netlink request raises KernelError.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection
 
+from agent.addresses import Family
 from agent.failover import sets
 from agent.failover.kernel.table import read_keys
+from agent.failover.sets import SetKey
+from agent.report.agent_status import FailingService
 from agent.report.http.local_http import LocalHttpError
 from agent.report.status_client import decode, fetch_status
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from agent.addresses import Family
-    from agent.failover.sets import SetKey
-    from agent.report.agent_status import FailingService
 
 _AGENT_TIMEOUT_SECONDS = 3
 

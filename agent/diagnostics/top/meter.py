@@ -14,10 +14,12 @@ agent tells us which Services fail their clients.
 import functools
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
+from agent.addresses import Family, SocketAddress
+from agent.diagnostics.readers.reader import RuleReader
 from agent.diagnostics.top.failover import (
     ejected_endpoints,
     failing_services,
@@ -26,15 +28,9 @@ from agent.diagnostics.top.failover import (
 )
 from agent.diagnostics.top.statistics import Counts, Row, build_row
 from agent.linux import conntrack, sysctl
+from agent.linux.conntrack import ConntrackEntry
 from agent.report.agent_status import FailingService
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-
-    from agent.addresses import Family, SocketAddress
-    from agent.diagnostics.readers.reader import RuleReader
-    from agent.linux.conntrack import ConntrackEntry
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
 #: one second, because after a second the client retransmits its SYN. Failover then selects an

@@ -1,17 +1,13 @@
 """Turn counts of conntrack entries into the rows of ``onenth top``."""
 
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 
 import msgspec
 
 from agent.addresses import bracketed, split_endpoint
+from agent.diagnostics.programmed import ProgrammedDestination
 from agent.proxy.state.model import Algorithm
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-
-    from agent.diagnostics.programmed import ProgrammedDestination
 
 
 @dataclasses.dataclass

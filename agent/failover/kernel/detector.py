@@ -8,27 +8,23 @@ endpoints' nodes. It then tells the main loop which nodes to eject.
 import math
 import queue
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import KernelError
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.node_detector import NodeDetector
+from agent.failover.nodes.peers import NodePeers
 from agent.failover.nodes.probe_limit import ProbeLimit
 from agent.linux import sysctl
 from agent.linux.netlink import PersistentSocket
 from agent.linux.worker import Worker
 from agent.proxy.state.ejection import NO_EJECTION, Ejection
+from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import NodesProbed
 from agent.proxy.sync.rate_limit import RateLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from agent.addresses import Family
-    from agent.failover.nodes.peers import NodePeers
-    from agent.proxy.state.model import FailoverLevel
 
 #: How long an endpoint must be unresponsive before its node is probed.
 _MIN_UNRESPONSIVE_SECONDS = 0.1

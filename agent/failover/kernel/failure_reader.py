@@ -8,30 +8,23 @@ import itertools
 import socket
 import time
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from agent.addresses import bracketed, contains
+from agent.addresses import Family, bracketed, contains
 from agent.failover import sets
 from agent.failover.handovers import Handovers
-from agent.failover.tally import Count, Silences, Tally, latest_clients
+from agent.failover.sets import SetKey
+from agent.failover.tally import Count, Elements, Silences, Tally, latest_clients
 from agent.linux.netlink import PersistentSocket
 from agent.linux.nftables_sets import NftSet
 from agent.linux.worker import Worker
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.failures import Failure, InvalidFlow, Reason, first_named, latest_flows
-from agent.proxy.state.model import FAILOVER_TABLE
+from agent.proxy.state.model import FAILOVER_TABLE, ServicePort
 from agent.proxy.sync.events import FailuresCounted
 from agent.report.agent_status import rfc3339
 from agent.text import group_by
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from agent.addresses import Family
-    from agent.failover.sets import SetKey
-    from agent.failover.tally import Elements
-    from agent.proxy.state.model import ServicePort
 
 #: The time between readings, and so how long an endpoint must be silent to count as unanswered.
 _PERIOD_SECONDS = 5.0

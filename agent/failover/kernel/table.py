@@ -5,21 +5,17 @@ KernelError if a netlink request fails, and treats a missing set as empty.
 """
 
 import time
+from collections.abc import Collection, Iterable, Sequence
 from importlib import resources
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.failover import sets
+from agent.failover.sets import DynamicSet, Element
 from agent.linux import nftables_netlink
 from agent.linux.netlink import NetlinkSocket
 from agent.linux.nftables_sets import NftSet, SetKey
 from agent.proxy.state.model import FAILOVER_TABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from agent.failover.sets import DynamicSet, Element
 
 
 def read_template() -> str:

@@ -6,13 +6,10 @@ its holder dies.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 from agent.addresses import can_be_endpoint, parse_ip
 from agent.text import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 #: How many of a Node's former addresses are remembered.
 _MAX_FORMER_IPS = 16

@@ -21,6 +21,7 @@ import math
 import random
 import threading
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -34,8 +35,6 @@ from agent.proxy.cluster.source import ApiError
 from agent.proxy.cluster.watch_decoder import read_list
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from agent.proxy.cluster.client import Client
 
 log = logs.get(component=__name__)

@@ -5,13 +5,10 @@ query reads a dictionary atomically and returns an immutable value or a copy.
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.addresses import Family
-    from agent.proxy.state.destinations import DestinationChange, PortEndpoints
+from agent.addresses import Family
+from agent.proxy.state.destinations import DestinationChange, PortEndpoints
 
 #: The placeholder node name for endpoints that have no ``nodeName``.
 UNNAMED = ""

@@ -5,14 +5,12 @@ a reply proves that the peer itself is alive (see ``agent.failover.nodes.address
 """
 
 import math
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
 
 from agent.failover.nodes.addresses import AddressOwnership
 from agent.failover.nodes.endpoints import UNNAMED, NodeEndpoints
 from agent.proxy.state.ejection import AddressProblem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 #: Seconds to wait before fetching a Node again if its address is still unknown. The first lookup
 #: can be too early, because endpoints can appear before their Node does.

@@ -5,12 +5,9 @@ entry while it considers the neighbor reachable, and once the table is full, it 
 to new neighbors. So what has to be limited is the number of *different* addresses in a period.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from agent.proxy.sync.rate_limit import RateLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: How long a probe can pin its entry: up to 45 s while it is reachable, 8 s while the kernel checks
 #: it again, and 5 s after that. So can a failed probe, because a firewalled node answers ARP.

@@ -5,15 +5,13 @@ endpoints. The agent must then still be able to probe the node and find its conn
 """
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from agent.failover.nodes.endpoints import NodeEndpoints
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.destinations import DestinationChange
-    from agent.proxy.state.model import Endpoint, ServicePort
+from agent.failover.nodes.endpoints import NodeEndpoints
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.destinations import DestinationChange
+from agent.proxy.state.model import Endpoint, ServicePort
 
 #: Enough time to confirm that a node is dead, which takes about 6 s, and to scan conntrack.
 _RETENTION_SECONDS = 30.0

@@ -6,12 +6,9 @@ becomes ``1h``, and a single-element set loses its braces. ``canonical`` removes
 
 import ipaddress
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 from agent.addresses import canonical_addresses
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 _COUNTS = re.compile(r" packets \d+ bytes \d+")
 _BRACES = re.compile(r"\{ ([^}]*) \}")

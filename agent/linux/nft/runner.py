@@ -1,7 +1,7 @@
 """Run the ``nft`` binary, and turn its failures into errors that explain the cause."""
 
 import re
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from agent.errors import (
     PRIVILEGE_REMEDY,
@@ -11,7 +11,7 @@ from agent.errors import (
     ToolMissingError,
 )
 from agent.linux import nftables_netlink
-from agent.linux.subprocess_runner import find, run_transaction, stderr_excerpt
+from agent.linux.subprocess_runner import Runner, ToolResult, find, run_transaction, stderr_excerpt
 from agent.linux.tool_failures import (
     MISSING_MODULE,
     OWNED_TABLE,
@@ -20,11 +20,6 @@ from agent.linux.tool_failures import (
     find_cause,
     is_transient_failure,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.linux.subprocess_runner import Runner, ToolResult
 
 #: The default timeout for one nft invocation, in seconds.
 TIMEOUT = 120.0

@@ -9,14 +9,10 @@ deleted with the sysctl still on. Like KUBE-FIREWALL in iptables mode, the guard
 long as the sysctl is on.
 """
 
-from typing import TYPE_CHECKING
-
 from agent.linux.nft.runner import NftRunner
+from agent.linux.subprocess_runner import Runner
 from agent.nftables.rules.chains import loopback_guard
 from agent.proxy.state.model import GUARD_TABLE
-
-if TYPE_CHECKING:
-    from agent.linux.subprocess_runner import Runner
 
 
 def write_guard_table(runner: Runner) -> None:

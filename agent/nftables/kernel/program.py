@@ -6,7 +6,8 @@ Writes and full listings use the ``nft`` binary. Simpler queries use netlink dir
 import ipaddress
 import platform
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from concurrent.futures import Future
 
 from agent import logs
 from agent.addresses import PROTOCOL_NUMBERS, Family
@@ -16,7 +17,9 @@ from agent.errors import (
 )
 from agent.linux import nftables_netlink
 from agent.linux.nft.runner import NftRunner
-from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.nftables_outline import TableOutline
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner, SubprocessRunner
 from agent.linux.worker import run_in_background
 from agent.nftables.kernel import calico
 from agent.nftables.rules.chains import AFFINITY_OVERFLOWS, TABLE, endpoint_maps
@@ -24,14 +27,6 @@ from agent.nftables.rules.table_content import probe_commands
 from agent.nftables.sync.kernel_interface import ExistingTable
 from agent.proxy.mode import Capabilities
 from agent.proxy.state.model import NodeConfig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from concurrent.futures import Future
-
-    from agent.linux.nftables_outline import TableOutline
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
 
 #: The timeout for a listing in the background. nft starts over whenever anyone commits a change, so
 #: on a busy node it may never finish.

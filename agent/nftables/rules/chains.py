@@ -26,17 +26,20 @@ Local`` applies to external clients but not to this node and its pods.
 import itertools
 import re
 import zlib
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from agent.addresses import PROTOCOL_NUMBERS, Family
 from agent.linux.nft.chain import NftChain
 from agent.proxy.state.limits import MAX_SERVICE_ENDPOINTS
-from agent.proxy.state.model import COUNTER_INVALID, NFTABLES_MODE_TABLE, Algorithm, DetectLocal
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.proxy.state.model import NodeConfig, ServicePort
+from agent.proxy.state.model import (
+    COUNTER_INVALID,
+    NFTABLES_MODE_TABLE,
+    Algorithm,
+    DetectLocal,
+    NodeConfig,
+    ServicePort,
+)
 
 TABLE = NFTABLES_MODE_TABLE
 #: An empty, unhooked chain that onenth keeps in kube-proxy's table, because Calico auto-detects

@@ -9,10 +9,7 @@ Instead, a port is assigned to any map that isn't full, and stays there.
 """
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
+from collections.abc import Collection
 
 #: A higher value slows down full syncs. A lower one means more maps, which slows down every sync,
 #: because nft reads them on each run.

@@ -14,7 +14,7 @@ A Service port gets its *own chains* instead, with a rule per endpoint, if it ha
 A Service with ``loadBalancerSourceRanges`` also gets a chain that drops all other sources.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -23,14 +23,9 @@ from agent.linux.nft.chain import MAX_COMMENT
 from agent.nftables.rules import chains
 from agent.nftables.rules.chains import EntryChain
 from agent.nftables.rules.source_hash import hash_seeds
-from agent.proxy.state.model import Algorithm
+from agent.proxy.state.model import Algorithm, Endpoint, NodeConfig, ServicePort
 from agent.proxy.state.rotation import first_endpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
-    from agent.proxy.state.topology import Selection
+from agent.proxy.state.topology import Selection
 
 #: Endpoints as ``IP . PORT`` strings, indexed by slot number.
 Slots = tuple[str, ...]

@@ -19,10 +19,7 @@ traffic policy or topology hints, or while some of them run in iptables mode.
 """
 
 import hashlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 
 def hash_seeds(endpoints: Iterable[str]) -> dict[str, int]:

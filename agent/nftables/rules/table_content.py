@@ -13,7 +13,8 @@ reference counted, and deleted along with their last user.
 import itertools
 import re
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 
 from agent.addresses import is_loopback
 from agent.linux.nft.chain import NftChain
@@ -26,16 +27,10 @@ from agent.nftables.rules.service_content import (
     compile_service,
     numbered_map_ports,
 )
-from agent.proxy.state.model import COUNTER_INVALID
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
+from agent.proxy.state.store import ServiceRecord
 from agent.proxy.state.topology import select
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-    from collections.abc import Set as AbstractSet
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord
 
 _NO_CONTENT = ServiceContent()
 _JUMP = re.compile(r"(?:jump|goto) ([^\s,]+)")

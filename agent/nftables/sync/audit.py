@@ -7,21 +7,17 @@ over after every commit, so if it can't finish, or isn't needed, rules and eleme
 """
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 from agent.errors import KernelError
 from agent.linux.nft.listing import Listing, equal
+from agent.linux.nftables_outline import ChainOutline
 from agent.nftables.rules.chains import TABLE, declarations
+from agent.nftables.rules.table_content import DesiredTable, TableContent
+from agent.nftables.sync.kernel_interface import NftablesKernel
+from agent.proxy.cluster.objects import Key
 from agent.proxy.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks, outline_drift
 from agent.text import unique
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from agent.linux.nftables_outline import ChainOutline
-    from agent.nftables.rules.table_content import DesiredTable, TableContent
-    from agent.nftables.sync.kernel_interface import NftablesKernel
-    from agent.proxy.cluster.objects import Key
 
 
 class Audit(TableChecks):

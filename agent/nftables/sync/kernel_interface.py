@@ -1,14 +1,12 @@
 """The kernel operations that the nftables syncer needs, as a protocol to keep it free of I/O."""
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from concurrent.futures import Future
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from collections.abc import Set as AbstractSet
-    from concurrent.futures import Future
-
-    from agent.linux.nftables_outline import TableOutline
-    from agent.proxy.sync.drift import Commits
+from agent.linux.nftables_outline import TableOutline
+from agent.proxy.sync.drift import Commits
 
 
 class ExistingTable(NamedTuple):

@@ -18,20 +18,15 @@ affinity or by a hash of their IP may be sent to a different endpoint.
 """
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from agent.linux.nft.chain import NftChain
 from agent.linux.nft.listing import Listing, canonical
 from agent.nftables.rules import chains
 from agent.nftables.rules.chains import EntryChain
-from agent.nftables.rules.table_content import Commands, TableContent
+from agent.nftables.rules.table_content import Commands, DesiredTable, TableContent
+from agent.proxy.cluster.objects import Key
 from agent.proxy.sync.transactions import Step
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from agent.nftables.rules.table_content import DesiredTable
-    from agent.proxy.cluster.objects import Key
 
 _VERDICT_MAPS = (
     chains.SERVICES,

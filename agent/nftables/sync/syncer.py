@@ -9,27 +9,20 @@ table would then interrupt traffic, so a full sync lists the table and writes on
 
 import contextlib
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from agent.errors import RestoreErrorKind
+from agent.errors import RestoreError, RestoreErrorKind
 from agent.nftables.rules.chains import CALICO_MARKER, TABLE, base_chains
-from agent.nftables.rules.table_content import Commands, TableContent, probe_commands
+from agent.nftables.rules.table_content import Commands, DesiredTable, TableContent, probe_commands
 from agent.nftables.sync.audit import Audit
+from agent.nftables.sync.kernel_interface import NftablesKernel
 from agent.nftables.sync.steps import StepPlanner, listed_content, nft_step, skeleton
-from agent.proxy.state.model import KUBE_PROXY_TABLE
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.model import KUBE_PROXY_TABLE, NodeConfig
+from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.family_syncer import FamilySyncer, Measure, RuleStatistics, SyncResult
 from agent.proxy.sync.transactions import Step, TransactionWriter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from agent.errors import RestoreError
-    from agent.nftables.rules.table_content import DesiredTable
-    from agent.nftables.sync.kernel_interface import NftablesKernel
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord, Store
-    from agent.proxy.sync.drift import Drift
 
 
 class NftablesSyncer(FamilySyncer):

@@ -39,6 +39,7 @@ import math
 import random
 import threading
 import time
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
@@ -66,8 +67,6 @@ from agent.proxy.cluster.source import (
 from agent.proxy.cluster.watch_decoder import read_line, read_list, read_version, split_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from urllib3 import BaseHTTPResponse
 
     from agent.proxy.cluster.client import Client

@@ -6,13 +6,9 @@ RecursionError. The limit for C code depends on the size of the thread's stack.
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import msgspec
-
+import msgspec
 
 #: Nesting levels to keep. The deepest field that onenth reads is at level 8 of a list response.
 _MAX_DEPTH = 32

@@ -19,6 +19,7 @@ import threading
 import time
 import uuid
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -31,8 +32,6 @@ from agent.proxy.cluster.objects import Key
 from agent.proxy.cluster.source import ApiError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from agent.proxy.cluster.client import Client
 
 log = logs.get(component=__name__)

@@ -8,10 +8,8 @@ import json
 import os
 import signal
 import subprocess
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Any
 
 #: A plugin is killed after this long, unless it is allowed to prompt the user.
 PLUGIN_TIMEOUT_SECONDS = 30.0

@@ -6,16 +6,13 @@ official ``kubernetes`` client.
 """
 
 import os
-from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
+from kubernetes.client import Configuration
 from kubernetes.client.rest import should_bypass_proxies
 from urllib3.util import make_headers, parse_url
 
 from agent.proxy.cluster.source import SourceError
-
-if TYPE_CHECKING:
-    from kubernetes.client import Configuration
 
 #: Go always bypasses the proxy for these hosts, as if they were listed in ``NO_PROXY``.
 _LOOPBACK = "localhost,127.0.0.0/8,::1"

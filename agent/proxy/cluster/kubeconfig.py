@@ -13,8 +13,9 @@ import contextlib
 import functools
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import yaml
@@ -22,9 +23,6 @@ import yaml
 from agent.proxy.cluster.manifest_parser import KubernetesLoader
 from agent.proxy.cluster.yaml_mistakes import typing_hint
 from agent.text import decode_file
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: The fields of a cluster, user or context, without those that are empty.
 Fields = dict[str, Any]

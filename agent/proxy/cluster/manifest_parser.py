@@ -3,7 +3,8 @@
 import contextlib
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 import msgspec
 import yaml
@@ -24,9 +25,6 @@ from agent.proxy.cluster.source import SourceError
 from agent.proxy.cluster.unknown_fields import first_unknown_field
 from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.text import decode_file, truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _API_VERSIONS = {
     "Service": "v1",

@@ -17,8 +17,9 @@ import stat
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -42,9 +43,6 @@ from agent.proxy.cluster.objects import (
     key_of,
 )
 from agent.proxy.cluster.source import Event, ListReplaced, ObjectRejected
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 log = logs.get(component=__name__)
 

@@ -5,7 +5,7 @@ raise ``MalformedResponseError`` if the response itself is bad: for example, a l
 truncated or has no resourceVersion, or a line that isn't a watch event.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -13,10 +13,6 @@ from agent.proxy.cluster.api_errors import MalformedResponseError, StatusError
 from agent.proxy.cluster.deep_json import decode_json
 from agent.proxy.cluster.objects import InvalidObjectError, Kind, Object, decode, key_of
 from agent.proxy.cluster.source import Deleted, Event, ObjectRejected, Upserted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
 
 #: Maximum size of a watch event. This is well above etcd's default limit of 1.5 MiB per object.
 _MAX_LINE_BYTES = 16 << 20

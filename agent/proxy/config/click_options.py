@@ -7,7 +7,8 @@ import dataclasses
 import difflib
 import os
 import re
-from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import click
 from click.core import ParameterSource
@@ -15,9 +16,6 @@ from click.core import ParameterSource
 from agent.proxy.config.kube_proxy_flags import OPTIONAL_VALUE
 from agent.proxy.config.settings import Config
 from agent.proxy.config.value_types import TEXT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 ENV_PREFIX = "ONENTH_"
 #: Some values that are accepted for compatibility with kube-proxy, such as ``mode: ipvs``, are

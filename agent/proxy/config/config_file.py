@@ -5,7 +5,9 @@ a KubeProxyConfiguration they are only reported, because kube-proxy tolerates th
 """
 
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import click
 import yaml
@@ -15,10 +17,6 @@ from agent.proxy.config.click_options import SETTINGS, suggestion
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
 from agent.text import decode_file
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 #: The (apiVersion, kind) of each supported format.
 ONENTH = ("onenth.dev/v1alpha1", "OnenthConfiguration")

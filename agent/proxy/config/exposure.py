@@ -10,12 +10,14 @@ Both are modified in place.
 """
 
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import click
 
 from agent.addresses import WILDCARDS, Family, is_loopback, parse_cidr
-from agent.proxy.config.click_options import SETTINGS
+from agent.proxy.config.click_options import SETTINGS, Source
+from agent.proxy.config.config_file import FileContent
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
 from agent.proxy.config.settings import IPVS, NONE
 from agent.proxy.state.node import (
@@ -26,12 +28,6 @@ from agent.proxy.state.node import (
     is_explicit_loopback,
     needs_route_localnet,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.config.click_options import Source
-    from agent.proxy.config.config_file import FileContent
 
 _EXTERNAL_IPS = "allowedExternalIPs"
 _LOCALHOST = "iptables.localhostNodePorts"

@@ -5,19 +5,15 @@ translation only replaces defaults, so an onenth setting that the user set expli
 value.
 """
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import click
 
-from agent.proxy.config.click_options import SETTINGS
+from agent.proxy.config.click_options import SETTINGS, Source
 from agent.proxy.config.settings import MODE_ALGORITHMS
 from agent.proxy.state.model import Algorithm
 from agent.proxy.state.node import ALL
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from agent.proxy.config.click_options import Source
 
 #: ``mode: ipvs`` becomes PREFERRED_MODE, or FALLBACK_MODE on a node that can't run nftables mode.
 PREFERRED_MODE = "nftables"

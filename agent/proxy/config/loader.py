@@ -17,8 +17,9 @@ import os
 import pathlib
 import re
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -31,6 +32,7 @@ from agent.proxy.config.click_options import (
     ENV_PREFIX,
     SETTINGS,
     Setting,
+    Source,
     build,
     variable_suggestion,
 )
@@ -41,16 +43,10 @@ from agent.proxy.config.exposure import (
     open_unlisted_families,
 )
 from agent.proxy.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
-from agent.proxy.config.settings import IPVS, MODE_ALGORITHMS
+from agent.proxy.config.settings import IPVS, MODE_ALGORITHMS, Config
 from agent.proxy.config.unused_settings import unused_settings
 from agent.proxy.config.value_types import as_text
 from agent.text import normalize_flag, without_userinfo
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.proxy.config.click_options import Source
-    from agent.proxy.config.settings import Config
 
 #: The key under which the result of ``read_file`` is stored in click's ``Context.meta``.
 _FILE_CONTENT_KEY = f"{__name__}.file_content"

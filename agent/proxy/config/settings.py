@@ -11,8 +11,11 @@ set".
 
 import dataclasses
 import ipaddress
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+
+import click
 
 from agent.addresses import WILDCARDS, Family, split_endpoint
 from agent.proxy.config.value_types import (
@@ -36,11 +39,6 @@ from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
 from agent.proxy.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, is_explicit_loopback
 from agent.proxy.state.protected_ports import SSH_PORT
 from agent.proxy.state.services import AddressPolicy
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    import click
 
 #: The value of ``allowedExternalIPs`` or ``allowedLoadBalancerIPs`` that allows no IPs at all.
 NONE = "none"

@@ -1,18 +1,13 @@
 """Find values that are valid on their own but have no effect because of another setting."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from agent.addresses import Family, parse_cidr, parse_ip, prefix_length
-from agent.proxy.config.click_options import SETTINGS
-from agent.proxy.config.settings import node_settings
+from agent.proxy.config.click_options import SETTINGS, Source
+from agent.proxy.config.settings import Config, node_settings
 from agent.proxy.config.value_types import as_text
 from agent.proxy.state.node import is_explicit_loopback, needs_route_localnet
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from agent.proxy.config.click_options import Source
-    from agent.proxy.config.settings import Config
 
 _LOCALHOST = "iptables.localhostNodePorts"
 

@@ -7,16 +7,14 @@ configuration file. Parsing normalizes it, so that ``60s`` and ``1m``, for examp
 import contextlib
 import re
 import urllib.parse
+from collections.abc import Callable
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from agent.addresses import Family, bracketed, parse_cidr, parse_ip
 from agent.text import without_userinfo
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _LABEL = r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
 _NODE_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")

@@ -4,17 +4,13 @@ Only the old rules show that the flows to such an address were a Service's. Thos
 of the agent's previous run, of another proxy mode or of kube-proxy, or a restored copy.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 
 from agent import logs
+from agent.addresses import Family, SocketAddress
 from agent.errors import KernelError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from collections.abc import Set as AbstractSet
-
-    from agent.addresses import Family, SocketAddress
-    from agent.proxy.installed_rules import InstalledRules
+from agent.proxy.installed_rules import InstalledRules
 
 
 def find_abandoned(

@@ -14,24 +14,19 @@ import threading
 import time
 from abc import abstractmethod
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from agent import logs
+from agent.addresses import Family, SocketAddress
 from agent.errors import KernelError
 from agent.linux import conntrack
+from agent.linux.conntrack import ConntrackEntry
 from agent.linux.worker import Worker, retry_seconds
-from agent.proxy.sync.events import DestinationsChanged
+from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
+from agent.proxy.sync.events import DestinationsChanged, SyncEvent
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-
-    from agent.addresses import Family, SocketAddress
-    from agent.linux.conntrack import ConntrackEntry
-    from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
-    from agent.proxy.sync.events import SyncEvent
-
-    #: Called after each scan with the IP family, its duration in seconds and the entries deleted.
-    Measure = Callable[[Family, float, int], None]
+#: Called after each scan with the IP family, its duration in seconds and the entries deleted.
+Measure = Callable[[Family, float, int], None]
 
 _FAILURE_EVENT = "cannot delete stale conntrack entries, retrying"
 #: Maximum number of entries to read again in one netlink batch.

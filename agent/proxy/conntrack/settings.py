@@ -1,15 +1,10 @@
 """Turn the ``conntrack`` settings into sysctls: the size of the table, and its timeouts."""
 
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.linux.sysctl import TCP_BE_LIBERAL, DesiredSetting, SysctlResult, ensure
-from agent.proxy.config.settings import DEFAULT_CONNTRACK_PER_CORE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.proxy.config.settings import Conntrack
+from agent.proxy.config.settings import DEFAULT_CONNTRACK_PER_CORE, Conntrack
 
 _CONNTRACK = "net/netfilter/nf_conntrack_"
 _MAX_ENTRIES = f"{_CONNTRACK}max"

@@ -9,24 +9,16 @@ node port's flows by their port alone, whereas we also require one of the node's
 import ipaddress
 import itertools
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
-from agent.addresses import is_loopback
+from agent.addresses import Family, SocketAddress, is_loopback
 from agent.linux import conntrack
-from agent.proxy.conntrack.cleaner import Cleaner, with_protocol, works_without_dnat
-from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import NodeConfigChanged
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.addresses import Family, SocketAddress
-    from agent.linux.conntrack import ConntrackEntry
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.conntrack.cleaner import Measure
-    from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
-    from agent.proxy.state.model import ServicePort
-    from agent.proxy.sync.events import DestinationsChanged, SyncEvent
+from agent.linux.conntrack import ConntrackEntry
+from agent.proxy.cluster.objects import Key
+from agent.proxy.conntrack.cleaner import Cleaner, Measure, with_protocol, works_without_dnat
+from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
+from agent.proxy.state.model import FailoverLevel, ServicePort
+from agent.proxy.sync.events import DestinationsChanged, NodeConfigChanged, SyncEvent
 
 _DNS_PORT = 53
 

@@ -2,11 +2,13 @@
 
 import functools
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from agent.addresses import Family
 from agent.errors import KernelError
 from agent.linux import ip_sets
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.installed_rules import InstalledServices
 from agent.proxy.iptables.kernel import backend_choice, client_sets, leftovers
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.installed import read_services
@@ -17,12 +19,6 @@ from agent.proxy.iptables.rules import chain_names
 from agent.proxy.ipvs_sets import ipvs_set_names
 from agent.proxy.state.model import Proxy
 from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.installed_rules import InstalledServices
 
 _SETS = "IP sets for session affinity"
 

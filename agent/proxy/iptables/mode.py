@@ -6,7 +6,7 @@ backend's binary.
 
 import functools
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -14,6 +14,9 @@ from agent import logs
 from agent.addresses import Family
 from agent.errors import HostError, KernelError
 from agent.linux import nfacct, nftables_netlink
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.config.settings import Config
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables, probe
@@ -22,17 +25,9 @@ from agent.proxy.iptables.kernel.set_keeper import SetKeeper
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.mode import Capabilities
-from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.config.settings import Config
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.node import KernelFacts
-    from agent.proxy.sync.family_syncer import Measure
+from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, NodeConfig
+from agent.proxy.state.node import KernelFacts
+from agent.proxy.sync.family_syncer import Measure
 
 
 class IptablesMode:

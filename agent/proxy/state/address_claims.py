@@ -13,20 +13,16 @@ that uses port 30080 on the external IP 10.0.0.1. We call ``node`` and 10.0.0.1 
 
 import enum
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from agent.addresses import Family
+from agent.proxy.cluster.objects import Key
 from agent.proxy.state.external_addresses import Unserved
-from agent.proxy.state.services import ADDRESS_CONFLICT, make_problems
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.model import ServicePort
-    from agent.proxy.state.services import Problem
+from agent.proxy.state.model import ServicePort
+from agent.proxy.state.services import ADDRESS_CONFLICT, Problem, make_problems
 
 #: Maximum number of competing Services to recheck when a target gets a new winner, strongest claims
 #: first. Skipping the rest is safe because they lose either way, although their "belongs to Service

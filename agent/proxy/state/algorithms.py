@@ -1,12 +1,10 @@
 """Choose a Service's load-balancing algorithm from its annotation or the configured default."""
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection
+from typing import NamedTuple
 
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
 from agent.proxy.state.model import Algorithm
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 
 class AlgorithmPolicy(NamedTuple):

@@ -1,9 +1,6 @@
 """Follow the changes to a store."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.state.store import ServiceRecord, Store
 
 
 class Cursor:

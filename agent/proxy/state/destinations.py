@@ -5,22 +5,17 @@ without a lock, because the values are immutable and each dictionary access is a
 """
 
 from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
-from agent.proxy.state.model import Endpoint, ServicePort
-from agent.proxy.state.topology import select
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from agent.addresses import SocketAddress
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord, Store
-    from agent.proxy.state.topology import Selection
+from agent.addresses import SocketAddress
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
+from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.state.topology import Selection, select
 
 _NOT_EJECTED = frozenset[str]()
 

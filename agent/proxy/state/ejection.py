@@ -10,15 +10,12 @@ levels are ``NONE``, ``RETRY``, ``EJECT`` and ``FULL``. Ejection requires at lea
 """
 
 import enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import Endpoint, FailoverLevel, ServicePort
 from agent.proxy.state.topology import ready_or_draining
-
-if TYPE_CHECKING:
-    from agent.proxy.state.model import Endpoint, ServicePort
 
 
 class NodeState(enum.Enum):

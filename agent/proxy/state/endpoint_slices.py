@@ -10,8 +10,8 @@ import heapq
 import itertools
 import re
 import zlib
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -36,9 +36,6 @@ from agent.proxy.state.services import (
     make_problems,
     read_port,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
 
 PortId = tuple[str, str]
 #: Endpoints by port name and protocol.

@@ -5,22 +5,22 @@ accept only the clients in the ranges that could be applied, even if that leaves
 for the older annotation, which Kubernetes' cloud providers read if the field is empty.
 """
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
-from agent.proxy.cluster.objects import ANNOTATION_AZURE_TAGS, ANNOTATION_SOURCE_RANGES
+from agent.proxy.cluster.objects import (
+    ANNOTATION_AZURE_TAGS,
+    ANNOTATION_SOURCE_RANGES,
+    Ingress,
+    Service,
+)
 from agent.proxy.state.limits import (
     MAX_ADDRESSES,
     MAX_FAMILY_SOURCE_RANGES,
     MAX_PORTS,
     MAX_SOURCE_RANGES,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.cluster.objects import Ingress, Service
 
 Parse = Callable[[str], tuple[Family, str] | None]
 #: The CIDRs that an IP must be in, or None to allow any IP.

@@ -3,15 +3,12 @@
 import enum
 import heapq
 from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from agent.proxy.cluster.objects import Key
+from agent.proxy.cluster.objects import Key
 
 
 class Reason(enum.StrEnum):

@@ -5,15 +5,12 @@ only serving while they terminate don't count, because traffic must stop before 
 """
 
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from collections.abc import Set as AbstractSet
-
-    from agent.addresses import Family
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.state.store import ServiceRecord
+from agent.addresses import Family
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.store import ServiceRecord
 
 
 class HealthCheckPortState:

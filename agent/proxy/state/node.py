@@ -4,20 +4,16 @@ A ``NodeConfig`` holds what rule generation needs to know about the node, for on
 """
 
 import ipaddress
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
 from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.proxy.cluster.objects import LABEL_ZONE, Key, Node
+from agent.proxy.state.external_addresses import Parse
 from agent.proxy.state.model import DetectLocal, NodeConfig
+from agent.proxy.state.service_cidrs import ServiceCidrs
 from agent.proxy.state.services import Problem, make_problems
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.proxy.state.external_addresses import Parse
-    from agent.proxy.state.service_cidrs import ServiceCidrs
 
 #: The taint that the cluster autoscaler puts on a node that it is about to delete.
 TO_BE_DELETED = "ToBeDeletedByClusterAutoscaler"

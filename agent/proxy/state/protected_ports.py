@@ -8,11 +8,13 @@ Some clusters reach the API server *through* a Service, and would be cut off wit
 a Service keeps the address; see ``ProtectedPorts._fronts_api_server``.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
+from agent.proxy.state.endpoint_slices import SliceState
 from agent.proxy.state.external_addresses import (
     EXTERNAL_IP,
     LOAD_BALANCER_IP,
@@ -20,16 +22,9 @@ from agent.proxy.state.external_addresses import (
     Message,
     Unserved,
 )
+from agent.proxy.state.model import ServicePort
 from agent.proxy.state.node import NODE_PORTS
-from agent.proxy.state.services import HOST_PORT_COVERED, make_problems
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from agent.addresses import Family
-    from agent.proxy.state.endpoint_slices import SliceState
-    from agent.proxy.state.model import ServicePort
-    from agent.proxy.state.services import AddressPolicy, Problem
+from agent.proxy.state.services import HOST_PORT_COVERED, AddressPolicy, Problem, make_problems
 
 #: The Service whose endpoints are the API servers.
 KUBERNETES_SERVICE = Key("default", "kubernetes")

@@ -5,16 +5,11 @@ pod network, because dropping packets to it could cut the node off.
 """
 
 import ipaddress
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from agent.addresses import Family, collapse_cidrs, parse_cidr, prefix_length
-from agent.proxy.cluster.objects import Key, ServiceCIDR, key_of
+from agent.proxy.cluster.objects import Key, Object, ServiceCIDR, key_of
 from agent.proxy.state.services import Problem, make_problems
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.proxy.cluster.objects import Object
 
 _MIN_PREFIX_LENGTH = {Family.V4: 8, Family.V6: 32}
 #: The API allows one range for each IP family.

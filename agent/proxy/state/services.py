@@ -6,8 +6,7 @@ size limits in ``agent.proxy.state.limits``.
 """
 
 import re
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -17,6 +16,10 @@ from agent.proxy.cluster.objects import (
     ANNOTATION_FAILOVER,
     ANNOTATION_PREFIX,
     Key,
+    Service,
+    ServicePortSpec,
+    ServiceSpec,
+    SlicePort,
     key_of,
 )
 from agent.proxy.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, choose_algorithm
@@ -32,11 +35,6 @@ from agent.proxy.state.external_addresses import (
 from agent.proxy.state.limits import MAX_ADDRESSES, MAX_PORTS
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, ServicePort
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.proxy.cluster.objects import Service, ServicePortSpec, ServiceSpec, SlicePort
 
 PROTOCOLS = {"TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
 #: The API's default for ``sessionAffinityConfig.clientIP.timeoutSeconds``.

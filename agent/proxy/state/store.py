@@ -13,12 +13,13 @@ Several Services can *claim* the same IP, protocol and port, for example with ``
 
 import itertools
 from collections import Counter, OrderedDict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from agent.addresses import Family
-from agent.proxy.cluster.objects import Key, Kind, key_of
+from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Object, Service, key_of
 from agent.proxy.state import limits
 from agent.proxy.state.address_claims import (
     AddressClaims,
@@ -31,17 +32,10 @@ from agent.proxy.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy
 from agent.proxy.state.ejection import NO_EJECTION, Ejection
 from agent.proxy.state.endpoint_slices import Endpoints, SliceState, merge, normalize_slice
 from agent.proxy.state.external_addresses import proxy_ips
-from agent.proxy.state.model import NodeConfig, ServicePort
+from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
 from agent.proxy.state.protected_ports import KUBERNETES_SERVICE, ProtectedPorts
 from agent.proxy.state.service_cidrs import ServiceCidrs
 from agent.proxy.state.services import ANY_ADDRESS, AddressPolicy, Problem, service_ports
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from agent.proxy.cluster.objects import EndpointSlice, Object, Service
-    from agent.proxy.state.model import Endpoint
-
 
 FamilyPorts = dict[Family, tuple[ServicePort, ...]]
 #: Maps each object to all of its current problems. An empty tuple means it is valid or deleted.

@@ -5,16 +5,11 @@ and on the EndpointSlices' topology hints for zones (KEP-2433) and nodes (KEP-30
 """
 
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
-from agent.proxy.state.model import Endpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.state.model import ServicePort
+from agent.proxy.state.model import Endpoint, ServicePort
 
 
 class Selection(msgspec.Struct, frozen=True, gc=False):

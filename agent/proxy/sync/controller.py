@@ -10,8 +10,8 @@ rules, because they depend on this Node's IPs, pod CIDRs and zone.
 
 import math
 from collections import Counter
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import (
@@ -28,13 +28,9 @@ from agent.proxy.cluster.source import Deleted, Event, ListReplaced, ObjectRejec
 from agent.proxy.state.ejection import NO_EJECTION
 from agent.proxy.state.store import Oversized, Problems, Store, StoreChange, join
 from agent.proxy.sync import events
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Sequence
-
-    from agent.proxy.sync.events import ReportEvent
-    from agent.proxy.sync.family_loop import FamilyLoop
-    from agent.proxy.sync.node_tracker import NodeTracker
+from agent.proxy.sync.events import ReportEvent
+from agent.proxy.sync.family_loop import FamilyLoop
+from agent.proxy.sync.node_tracker import NodeTracker
 
 #: Maximum interval between calls to ``Controller.step``, in seconds. Even an idle agent has to call
 #: it, to poll for drift.

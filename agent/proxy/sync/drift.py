@@ -12,16 +12,13 @@ look for it. Both see only what is in the kernel now, so one that fails or is sk
 The sync that reverts drift is called a *repair*.
 """
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Protocol
 
 import msgspec
 
+from agent.linux.nftables_outline import TableOutline
 from agent.proxy.cluster.objects import Key
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from agent.linux.nftables_outline import TableOutline
 
 _MIN_SAMPLE_SIZE = 100
 #: How many nftables elements a check may read between two syncs. That takes about a second, and the

@@ -4,28 +4,24 @@ Logging, metrics, health checks, conntrack cleanup and failover all observe them
 in ``agent.daemon.components``.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
+from agent.addresses import Family, SocketAddress
+from agent.conditions import Cases, Condition
+from agent.errors import KernelError, LeftoverError
+from agent.proxy.cluster.objects import Key, Kind
 from agent.proxy.cluster.source import ObjectRejected
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from agent.addresses import Family, SocketAddress
-    from agent.conditions import Cases, Condition
-    from agent.errors import KernelError, LeftoverError
-    from agent.proxy.cluster.objects import Key, Kind
-    from agent.proxy.state.destinations import DestinationChange, Destinations
-    from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
-    from agent.proxy.state.failures import Failure, InvalidFlow, Reason
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.node import NodeInfo
-    from agent.proxy.state.services import Problem
-    from agent.proxy.state.store import Oversized
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.family_syncer import FamilySyncer, SyncResult
+from agent.proxy.state.destinations import DestinationChange, Destinations
+from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
+from agent.proxy.state.failures import Failure, InvalidFlow, Reason
+from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.node import NodeInfo
+from agent.proxy.state.services import Problem
+from agent.proxy.state.store import Oversized
+from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_syncer import FamilySyncer, SyncResult
 
 
 class ObjectsChanged(NamedTuple):

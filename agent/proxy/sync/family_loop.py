@@ -3,27 +3,21 @@
 Each IP family has its own schedule, so backing off after a failure in one doesn't delay the other.
 """
 
+from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from agent.addresses import Family, SocketAddress
 from agent.errors import KernelError, LeftoverError
-from agent.proxy.state.destinations import Destinations, ejected_of
+from agent.proxy.state.destinations import Destinations, PendingChanges, ejected_of
+from agent.proxy.state.endpoint_slices import PendingTriggerTimes
 from agent.proxy.state.health_check_ports import HealthCheckPortState
+from agent.proxy.state.store import Store
 from agent.proxy.sync import events
-from agent.proxy.sync.takeover import ConflictDetector
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from collections.abc import Set as AbstractSet
-
-    from agent.addresses import Family, SocketAddress
-    from agent.proxy.state.destinations import PendingChanges
-    from agent.proxy.state.endpoint_slices import PendingTriggerTimes
-    from agent.proxy.state.store import Store
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.family_syncer import FamilySyncer
-    from agent.proxy.sync.scheduler import SyncScheduler
-    from agent.proxy.sync.takeover import Takeover
+from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_syncer import FamilySyncer
+from agent.proxy.sync.scheduler import SyncScheduler
+from agent.proxy.sync.takeover import ConflictDetector, Takeover
 
 #: The minimum time between two polls. An idle agent calls ``step`` twice a second.
 _MIN_POLL_INTERVAL_SECONDS = 0.4

@@ -12,20 +12,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.cursor import Cursor
+from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.quarantine import Quarantine, QuarantineEntry, rejected_items
-
-if TYPE_CHECKING:
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord, Store
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.transactions import TransactionWriter
+from agent.proxy.sync.transactions import TransactionWriter
 
 #: Instrumentation hook. It is called with the input for ``iptables-restore`` or ``nft``, and
 #: returns a context manager that wraps the transaction.

@@ -3,12 +3,15 @@
 They come from the settings, the Node object, the ServiceCIDRs and the kernel.
 """
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from agent.proxy.cluster.objects import Kind
+from agent.addresses import Family
+from agent.proxy.cluster.objects import Kind, Node
 from agent.proxy.state.node import (
+    KernelFacts,
     NodeInfo,
+    NodeSettings,
     interface_ips,
     last_known,
     networks_in_use,
@@ -17,18 +20,10 @@ from agent.proxy.state.node import (
     node_problems,
     open_node_port_ips,
 )
-from agent.proxy.state.store import StoreChange, join
+from agent.proxy.state.services import Problem
+from agent.proxy.state.store import Store, StoreChange, join
 from agent.proxy.sync import events
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from agent.addresses import Family
-    from agent.proxy.cluster.objects import Node
-    from agent.proxy.state.node import KernelFacts, NodeSettings
-    from agent.proxy.state.services import Problem
-    from agent.proxy.state.store import Store
-    from agent.proxy.sync.family_loop import FamilyLoop
+from agent.proxy.sync.family_loop import FamilyLoop
 
 
 @dataclass(eq=False, kw_only=True)

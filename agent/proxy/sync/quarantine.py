@@ -6,20 +6,15 @@ only rules close the load balancer IPs that have source ranges.
 """
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
 
 import msgspec
 
 from agent.backoff import backoff_delay
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.cluster.objects import Key
 from agent.proxy.sync.transactions import SAFE_CHARS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from collections.abc import Set as AbstractSet
-
-    from agent.proxy.cluster.objects import Key
-
 
 #: The backoff doubles with each rejection, within these bounds.
 INITIAL_BACKOFF_SECONDS = 30.0

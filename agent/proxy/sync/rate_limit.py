@@ -1,9 +1,6 @@
 """A non-blocking token bucket rate limiter."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
 
 
 class RateLimit:

@@ -15,12 +15,9 @@ schedule, and wait only for ``RecoveryBackoff``.
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: This many consecutive repairs run without backoff, because a firewall reload can flush the rules
 #: in several steps.

@@ -9,12 +9,10 @@ them alone, because the other proxy would only recreate them.
 """
 
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from agent.errors import KernelError, LeftoverError, ParseError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 #: How many recent audits ``ConflictDetector`` considers.
 _AUDIT_WINDOW = 10

@@ -10,16 +10,12 @@ between any two of them. A transaction consists of one or more whole steps.
 """
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.cluster.objects import Key
 from agent.text import batched_by_length
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from agent.proxy.cluster.objects import Key
-
 
 #: The errors that a smaller transaction may avoid, each with the length that should always be safe.
 SAFE_CHARS = {RestoreErrorKind.TOO_LARGE: 4096, RestoreErrorKind.TOO_SLOW: 250_000}

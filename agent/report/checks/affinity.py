@@ -1,17 +1,13 @@
 """Find the Services with session affinity that have more clients than the kernel remembers."""
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from agent.addresses import Family
 from agent.linux.sysctl import read_int
+from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.report.checks.findings import Finding, FindingKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.addresses import Family
-    from agent.proxy.sync.family_syncer import FamilySyncer
 
 _LIST_LIMIT = "/sys/module/xt_recent/parameters/ip_list_tot"
 _LISTS = Path("/proc/thread-self/net/xt_recent")

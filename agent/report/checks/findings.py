@@ -1,15 +1,12 @@
 """The data model for *findings*: the problems on a node that ``onenth verify`` reports."""
 
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from agent.addresses import Family
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 
 class FindingKind(enum.Enum):

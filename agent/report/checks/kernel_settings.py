@@ -6,20 +6,14 @@ between a client and an endpoint. The checks take ``endpoints`` as returned by
 """
 
 import ipaddress
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping
 
 from agent.addresses import Family
 from agent.linux.pod_links import pod_networks
 from agent.linux.routes import egress_interface, egress_interfaces, is_source_accepted
-from agent.linux.sysctl import read_int
+from agent.linux.sysctl import DesiredSetting, read_int
 from agent.report.checks.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.text import group_by, unique
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from agent.linux.sysctl import DesiredSetting
-
 
 _CONNTRACK = "net/netfilter/nf_conntrack_"
 _RP_FILTER_STRICT = 1

@@ -7,16 +7,12 @@ route per node, that is, if some route to pod IPs uses a gateway other than the 
 
 import functools
 import ipaddress
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from agent.addresses import Family, Route
 from agent.linux.route_table import list_routes
 from agent.linux.routes import egress_interface
 from agent.report.checks.findings import Finding, missing_route
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from agent.addresses import Family, Route
 
 
 def check_pod_routes(

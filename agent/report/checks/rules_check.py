@@ -1,16 +1,12 @@
 """Ask the kernel whether the node has Service rules at all, for the health checks."""
 
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import KernelError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.addresses import Family
-    from agent.proxy.installed_rules import InstalledRules
+from agent.proxy.installed_rules import InstalledRules
 
 
 def find_service_rules(modes: Iterable[InstalledRules], families: Iterable[Family]) -> bool | None:

@@ -4,16 +4,20 @@ The same pass finds what the Node's addresses and ``clusterCIDR`` lack for the c
 """
 
 import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.addresses import EXAMPLE_EXTERNAL_IPS
+from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family
 from agent.errors import KernelError
 from agent.linux.interface_addresses import has_interface
 from agent.linux.routes import egress_interfaces
+from agent.linux.sysctl import DesiredSetting
 from agent.proxy.node_addresses import CILIUM_INTERFACE
-from agent.proxy.sync.events import CiliumFound, KernelChecked
+from agent.proxy.state.model import ServicePort
+from agent.proxy.state.store import Store
+from agent.proxy.sync.events import CiliumFound, KernelChecked, ReportEvent
+from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.report.checks.affinity import check_affinity
 from agent.report.checks.findings import Finding, FindingKind, repeated_findings
 from agent.report.checks.kernel_settings import (
@@ -23,16 +27,6 @@ from agent.report.checks.kernel_settings import (
     check_kernel_settings,
 )
 from agent.report.checks.pod_routes import check_pod_routes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from agent.addresses import Family
-    from agent.linux.sysctl import DesiredSetting
-    from agent.proxy.state.model import ServicePort
-    from agent.proxy.state.store import Store
-    from agent.proxy.sync.events import ReportEvent
-    from agent.proxy.sync.family_syncer import FamilySyncer
 
 _CHECK_INTERVAL_SECONDS = 30.0
 _RETRY_DELAY_SECONDS = 10.0

@@ -13,11 +13,8 @@ import math
 import selectors
 import socket
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The listen(2) backlog of each port. This is the default value of net.core.somaxconn.
 BACKLOG = 4096

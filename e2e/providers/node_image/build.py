@@ -8,13 +8,9 @@ import shutil
 import tarfile
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from e2e.framework.docker import BASE
+from e2e.framework.docker import BASE, Docker
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from e2e.framework.docker import Docker
 
 _DIRECTORY = Path(__file__).parent
 #: Each name is both a binary from conda-forge and the Dockerfile stage that packages it.

@@ -5,19 +5,15 @@ conclusion.
 """
 
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from agent.addresses import Family
+from agent.diagnostics.target import Destination
 from agent.text import MAX_NAMES, abbreviate_list
+from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.reports.lines import format_node_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.diagnostics.target import Destination
-    from kubectl_onenth.explain.facts import Facts
 
 
 class Severity(enum.Enum):

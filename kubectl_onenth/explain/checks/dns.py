@@ -7,20 +7,16 @@ so one that wasn't queried gets at most a note.
 See https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterator
 
+from agent.diagnostics.target import ExplainTarget
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 from kubectl_onenth.explain.checks.pods import why_no_endpoints
+from kubectl_onenth.explain.facts import DnsFacts, Facts
 from kubectl_onenth.objects.dns import full_name, is_dns_name, uses_node_resolver
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from agent.diagnostics.target import ExplainTarget
-    from kubectl_onenth.explain.facts import DnsFacts, Facts
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.service_facts import ServiceFacts
+from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.service_facts import ServiceFacts
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:

@@ -8,7 +8,7 @@ We can't see the rules inside a pod. A service mesh's redirect to a missing side
 connections, so that remains a possible cause unless the port is closed on localhost too.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -17,16 +17,11 @@ from agent.diagnostics.probe.model import ConnectResult
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion
 from kubectl_onenth.explain.evidence import Attempt, candidate_ports
-from kubectl_onenth.objects.pod_object import labels_text
+from kubectl_onenth.explain.facts import CheckedPort, Facts
+from kubectl_onenth.objects.pod_object import PodObject, labels_text
 from kubectl_onenth.objects.readiness import why_not_ready
+from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 from kubectl_onenth.reports.lines import endpoint_list
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from kubectl_onenth.explain.facts import CheckedPort, Facts
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 
 _RULES_IN_POD = "rules inside the pod, such as a service mesh's redirect to a missing sidecar"
 _NO_PORT_FORWARD = (

@@ -1,28 +1,23 @@
 """Compare a Service with its pods: why it has no endpoints, and whether its ports match."""
 
 import difflib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from agent.diagnostics.probe.model import Outcome
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
-from kubectl_onenth.objects.pod_object import labels_text
+from kubectl_onenth.explain.facts import CheckedPort, Facts
+from kubectl_onenth.objects.pod_object import PodObject, labels_text
 from kubectl_onenth.objects.readiness import (
     pods_by_state,
     quoted_cause,
     unready_container,
     why_not_ready,
 )
+from kubectl_onenth.objects.service_facts import PortSpec, ServiceFacts
 from kubectl_onenth.reports.lines import pod_list
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from kubectl_onenth.explain.facts import CheckedPort, Facts
-    from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.service_facts import PortSpec, ServiceFacts
 
 #: Labels with at least this difflib similarity to the selector are shown as a likely typo.
 _TYPO_SIMILARITY = 0.8

@@ -5,23 +5,18 @@ plain connection from the endpoint's *own node*, where it runs, tells a broken p
 network.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Hashable, Iterator, Sequence
 
 from agent.addresses import Family
-from agent.diagnostics.probe.judge import Verdict, why_untested
+from agent.diagnostics.probe.judge import Cell, Verdict, why_untested
 from agent.diagnostics.probe.model import Origin, Outcome
 from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text
+from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.objects.network_policies import policy_list
 from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.reports.cluster_report import unchecked_nodes
 from kubectl_onenth.reports.lines import endpoint_list
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator, Sequence
-
-    from agent.diagnostics.probe.judge import Cell
-    from kubectl_onenth.explain.facts import Facts
 
 _TEST_A_CLIENT = "To test a client, run with --from pod/NAME --connect."
 _CHECK_THE_NETWORK = (

@@ -4,21 +4,17 @@ Also report the drops that the Service itself asks for, through a traffic policy
 None of this needs ``--connect``.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.diagnostics.probe.judge import Verdict
+from agent.diagnostics.target import Destination
+from agent.report.checks.findings import Finding
 from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
 from kubectl_onenth.explain.compare import ejections
+from kubectl_onenth.explain.evidence import Difference
+from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.reports.cluster_report import group_nodes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.target import Destination
-    from agent.report.checks.findings import Finding
-    from kubectl_onenth.explain.evidence import Difference
-    from kubectl_onenth.explain.facts import Facts
 
 _OUT_OF_DATE = "'kubectl onenth status' shows why a node's rules are out of date."
 

@@ -4,18 +4,14 @@ This is one of the checks of ``kubectl onenth explain``. The *target* is the Ser
 port that the user asked about.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from agent.diagnostics.target import ExplainTarget
 from agent.proxy.cluster.objects import LABEL_PROXY_NAME
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.target import ExplainTarget
-    from kubectl_onenth.explain.facts import Facts
-    from kubectl_onenth.objects.service_facts import ServiceFacts
+from kubectl_onenth.explain.facts import Facts
+from kubectl_onenth.objects.service_facts import ServiceFacts
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:

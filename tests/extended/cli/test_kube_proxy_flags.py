@@ -3,7 +3,7 @@
 import json
 import re
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -16,9 +16,6 @@ from agent.proxy.config.loader import load
 from agent.proxy.config.settings import node_settings
 from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 HEADER = f"apiVersion: {KUBE_PROXY[0]}\nkind: {KUBE_PROXY[1]}\n"
 JSON = json.dumps(

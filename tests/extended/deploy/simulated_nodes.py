@@ -4,17 +4,14 @@ import contextlib
 import json
 import subprocess
 import threading
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable
+from typing import Self
 
 from tests.support import programs
 from tests.support.node_types import LINUX
+from tests.support.objects import Object
+from tests.support.real_api_server import RealApiServer
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.objects import Object
-    from tests.support.real_api_server import RealApiServer
 
 NODES = "/api/v1/nodes"
 PODS = "/api/v1/namespaces/kube-system/pods"

@@ -2,17 +2,15 @@
 
 import json
 import subprocess
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import pytest
 import yaml
 
 from tests.support import programs
 from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 RULES = DEPLOY / "chart/files/prometheusrule.yaml"
 SYNC = "kubeproxy_sync_proxy_rules"

@@ -4,20 +4,16 @@ import re
 import shutil
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from agent import __version__
 from tests.support.history import EARLIER_COMMITS, check_out
+from tests.support.netns.running import Host
 from tests.support.objects import endpoint_slice, service
 from tests.support.paths import ROOT
 from tests.support.user_env import user_environment
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host
 
 BUILD_INPUTS = (
     "agent", "kubectl_onenth", "hatch_build.py", "pyproject.toml", "README.md", "LICENSE",

@@ -7,7 +7,9 @@ import contextlib
 import json
 import re
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -22,10 +24,6 @@ from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
 from tests.support.paths import ROOT
 from tests.support.real_api_server import RealApiServer
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 pytestmark = pytest.mark.root
 

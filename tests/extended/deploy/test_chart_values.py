@@ -4,7 +4,9 @@ Like Flux and Argo CD, the tests pass values as YAML rather than with ``--set``.
 """
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -12,10 +14,6 @@ import yaml
 from tests.support.deploy import helm
 from tests.support.deploy.doc_commands import yaml_example
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 MONITORING = {
     "podMonitor": "PodMonitor/onenth",

@@ -11,7 +11,9 @@ import shutil
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from collections.abc import Set as AbstractSet
+from pathlib import Path
 
 import pytest
 import yaml
@@ -35,16 +37,10 @@ from tests.support.deploy.doc_commands import yaml_example
 from tests.support.deploy.guides import SET, Section
 from tests.support.history import EARLIER_COMMITS, check_out
 from tests.support.node_types import LINUX, SUPPORTED, UNSUPPORTED
+from tests.support.objects import Object
 from tests.support.paths import DEPLOY, ROOT
 from tests.support.real_api_server import RealApiServer
 from tests.support.wait import DEADLINE, stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from collections.abc import Set as AbstractSet
-    from pathlib import Path
-
-    from tests.support.objects import Object
 
 pytestmark = pytest.mark.root
 

@@ -3,7 +3,7 @@
 ``directory`` always names a kustomization under deploy/.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import kubernetes_validate
 import pytest
@@ -12,12 +12,10 @@ import yaml
 from agent import __version__
 from agent.daemon import watchdog
 from agent.proxy.config.loader import load
+from agent.proxy.config.settings import Config
 from tests.support.deploy.kustomize import render
-from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from agent.proxy.config.settings import Config
 from tests.support.netns.pod_sandbox import SYSCTL_MOUNT
+from tests.support.paths import DEPLOY
 
 OVERLAYS = ("base", "overlays/kind", "overlays/minikube")
 

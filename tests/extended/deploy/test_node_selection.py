@@ -1,6 +1,7 @@
 """The DaemonSets select only nodes that can run onenth."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import pytest
 import yaml
@@ -8,9 +9,6 @@ import yaml
 from tests.support.deploy import helm
 from tests.support.node_types import SUPPORTED, UNSUPPORTED
 from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 HAS_TYPE = {"matchExpressions": [{"key": "type", "operator": "Exists"}]}

@@ -4,7 +4,8 @@ import os
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import yaml
@@ -12,15 +13,10 @@ import yaml
 from agent.diagnostics.testbed import namespaces
 from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
+from tests.support.fakes.handler import Request
 from tests.support.objects import endpoint_slice, named_node, service
 from tests.support.paths import DEPLOY, ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.fakes.handler import Request
 
 RBAC = list(yaml.safe_load_all((DEPLOY / "base/install.yaml").read_text("utf-8")))
 #: ``(verb, API group, resource)``.

@@ -5,7 +5,8 @@ import re
 import subprocess
 import sys
 import zipfile
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -16,9 +17,6 @@ from tests.support.deploy import helm
 from tests.support.deploy.doc_commands import COMMANDS, INSTALL_PLUGIN, INSTALL_RELEASE
 from tests.support.deploy.guides import build_release, unpack_release
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture(scope="module", name="out")

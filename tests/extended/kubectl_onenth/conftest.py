@@ -1,15 +1,12 @@
 """Fixtures that provide a fake cluster for the kubectl plugin to query."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 from tests.support.kubectl_onenth.plugin import healthy_nodes, web_objects
 from tests.support.kubectl_onenth.shop import Shop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture(scope="module", name="server")

@@ -4,7 +4,8 @@ import base64
 import codecs
 import json
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 import yaml
@@ -19,10 +20,6 @@ from tests.support import programs
 from tests.support.fakes import certificates
 from tests.support.fakes.apiserver import FakeAPIServer
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 
 def _jwt(expires: int) -> str:

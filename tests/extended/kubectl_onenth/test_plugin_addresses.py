@@ -1,14 +1,10 @@
 """Test what the plugin says about addresses and endpoints that the nodes leave out on purpose."""
 
-from typing import TYPE_CHECKING
 from unittest import mock
 
 from agent.proxy.state import limits
 from agent.proxy.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, IgnoredAddress
-from tests.support.kubectl_onenth.shop import BALANCER, UP_TO_DATE, server, service
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.shop import Shop
+from tests.support.kubectl_onenth.shop import BALANCER, UP_TO_DATE, Shop, server, service
 
 
 def test_the_verdict_names_the_setting_for_the_kind_of_address(shop: Shop) -> None:

@@ -9,15 +9,16 @@ covers the common problems with real packets.
 """
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 
 from agent.diagnostics.probe.model import Connection, ConnectResult
 from agent.diagnostics.target import ConnectTarget
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, sample_store, saved
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, RunCommand, pod
 from tests.support.kubectl_onenth.inspected_node import InspectedNode, parse_request
 from tests.support.kubectl_onenth.plugin import (
     ENDPOINT_NODES,
@@ -29,13 +30,7 @@ from tests.support.kubectl_onenth.plugin import (
     with_rules,
 )
 from tests.support.kubectl_onenth.shop import NODE_PORT, Shop, refusing, server, service
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kubectl_onenth.reports.responses import CommandOutput
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster, RunCommand
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 SELECTOR = {"app": "web", "tier": "front"}
 PASSES = "shop/web: the rules are up to date on all 2 nodes"

@@ -10,10 +10,11 @@ API objects, and ``shop.sync`` replaces the nodes' rules. ``shop.explain`` retur
 (the summary on the first output line) and the exit code.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
+from agent.diagnostics.node_report import NodeRequest
 from tests.support.kubectl_onenth.inspected_node import DENIED, DROPPED
 from tests.support.kubectl_onenth.shop import (
     CONNECTING,
@@ -28,12 +29,7 @@ from tests.support.kubectl_onenth.shop import (
     server,
     service,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.diagnostics.node_report import NodeRequest
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 #: The Service after pod web-3 has replaced web-2 on node-2.
 ROLLED_OUT = service(server(1), server(3))

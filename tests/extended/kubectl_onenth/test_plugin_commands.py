@@ -5,19 +5,19 @@ is ``shop``. A *finding* is a problem that ``verify`` reports.
 """
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.build import build_version
-from agent.diagnostics.top.statistics import EndpointRow
+from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.failover.conditions import FailoverCondition
 from agent.report.agent_status import OtherNodes, QuarantinedService, UnprotectedNodes
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, namespace_object
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, namespace_object
 from tests.support.kubectl_onenth.plugin import (
     agent_status,
     connections,
@@ -29,10 +29,6 @@ from tests.support.kubectl_onenth.plugin import (
     with_rules,
 )
 from tests.support.report.conditions import active
-
-if TYPE_CHECKING:
-    from agent.diagnostics.top.statistics import Row
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 #: A fake agent that has found and repaired a change to one of shop/web's chains.
 DRIFT = Finding(

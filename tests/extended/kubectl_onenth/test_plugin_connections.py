@@ -11,7 +11,8 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -21,14 +22,9 @@ from kubectl_onenth.api.cluster_client import ClusterClient
 from kubectl_onenth.api.kubeconfig import load_context
 from tests.support import programs
 from tests.support.fakes.proxies import FakeProxy
-from tests.support.kubectl_onenth.exec_cluster import TOKEN
+from tests.support.kubectl_onenth.exec_cluster import TOKEN, ExecCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 KUBECTL = ("kubectl", "get", "--raw=/api/v1/nodes")
 PLUGIN = (sys.executable, "-m", "kubectl_onenth", "verify")

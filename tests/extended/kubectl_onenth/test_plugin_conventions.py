@@ -10,7 +10,8 @@ import select
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -19,7 +20,7 @@ from agent.diagnostics.top.statistics import EndpointRow
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.completions import completion_lines
 from tests.support import programs
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, namespace_object, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, namespace_object, pod
 from tests.support.kubectl_onenth.plugin import (
     connections,
     healthy_nodes,
@@ -29,11 +30,6 @@ from tests.support.kubectl_onenth.plugin import (
     web_objects,
 )
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 #: A script that simulates macOS by removing Linux-only modules and APIs, then runs the plugin.
 WITHOUT_LINUX = """

@@ -1,12 +1,13 @@
 """Test that the ``kubectl onenth`` commands in the documentation run as written."""
 
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.deploy.doc_commands import PLUGIN_COMMANDS
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
 from tests.support.kubectl_onenth.plugin import (
     agent_status,
     connecting,
@@ -14,12 +15,6 @@ from tests.support.kubectl_onenth.plugin import (
     printing,
     web_objects,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kubectl_onenth.reports.responses import CommandOutput
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 
 def healthy_agent(arguments: Sequence[str]) -> CommandOutput:

@@ -7,7 +7,7 @@ A node without a usable response is reported as *unchecked*. Exit code 1 means t
 
 import builtins
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.objects.nodes import NodeCommand
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.dumps import rules_for, sample_store, saved
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
 from tests.support.kubectl_onenth.inspected_node import DROPPED, InspectedNode
 from tests.support.kubectl_onenth.plugin import (
     healthy_nodes,
@@ -31,9 +31,6 @@ from tests.support.kubectl_onenth.plugin import (
     with_rules,
 )
 from tests.support.objects import endpoint_slice
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 
 def error_of(cluster: ExecCluster, *argv: str) -> str:

@@ -3,8 +3,6 @@
 ``shop.explain`` returns the *verdict* (the first line of output) and the exit code.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, ProbeReport
@@ -19,9 +17,7 @@ from tests.support.kubectl_onenth.shop import (
     server,
     service,
 )
-
-if TYPE_CHECKING:
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 PENDING: Object = {**NODE_PORT, "type": "LoadBalancer"}
 

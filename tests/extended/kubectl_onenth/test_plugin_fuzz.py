@@ -6,7 +6,8 @@ The plugin runs ``onenth`` commands on the nodes and parses their JSON output, w
 import functools
 import json
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import msgspec
 import pytest
@@ -21,7 +22,7 @@ from kubectl_onenth.api.cluster_client import ClusterClient
 from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.api.pod_exec import PodExec
 from kubectl_onenth.reports.responses import CommandOutput
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
 from tests.support.kubectl_onenth.inspected_node import DROPPED, InspectedNode
 from tests.support.kubectl_onenth.plugin import (
     SAMPLE_RULES,
@@ -34,11 +35,6 @@ from tests.support.kubectl_onenth.plugin import (
 )
 from tests.support.kubectl_onenth.shop import answering, dns_service
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 _FINDING = Finding(kind=FindingKind.DRIFT, family=Family.V4, text="none", service="shop/web")
 _ENDPOINT = EndpointRow("10.64.0.1:8080", 1.0, 5, 0.5, 2, 1, refusing=True)

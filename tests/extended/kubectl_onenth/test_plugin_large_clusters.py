@@ -1,23 +1,18 @@
 """Test that the plugin reads and asks no more of a large cluster than it needs."""
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from kubectl_onenth.terminal import Terminal
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
 from tests.support.kubectl_onenth.plugin import (
     healthy_nodes,
     kubectl_onenth,
     printing,
     web_objects,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 COMMANDS = pytest.mark.parametrize("command", ["explain", "top"])
 

@@ -1,16 +1,11 @@
 """Test the DNS problems that ``kubectl onenth explain`` detects without sending a query."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.support import objects
-from tests.support.kubectl_onenth.exec_cluster import pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, pod
 from tests.support.kubectl_onenth.plugin import healthy_nodes, kubectl_onenth, web_objects
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 
 def with_dns_servers(*servers: str) -> Object:

@@ -1,13 +1,12 @@
 """Test that ``--connect`` neither passes an outage nor blames a denial on something else."""
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.diagnostics.probe.model import Fate, Outcome
 from kubectl_onenth.reports.responses import CommandOutput
-from tests.support.kubectl_onenth.exec_cluster import FakeNode
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode
 from tests.support.kubectl_onenth.inspected_node import DENIED, DROPPED
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.shop import (
@@ -20,9 +19,6 @@ from tests.support.kubectl_onenth.shop import (
     server,
     service,
 )
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
 
 TOO_LARGE = Fate(Outcome.TOO_LARGE, "small packets pass, but those of 1450 bytes don't")
 UNLISTED = Fate(Outcome.STOPPED, "dropped", rule="-A PREROUTING ! -s 172.20.0.0/24 -j DROP")

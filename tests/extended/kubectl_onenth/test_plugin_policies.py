@@ -4,8 +4,6 @@ Their rules aren't evaluated: only a probe can show a denial. The expected selec
 from the API reference of NetworkPolicy.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.diagnostics.probe.model import Fate, Origin, Outcome
@@ -18,9 +16,7 @@ from tests.support.kubectl_onenth.shop import (
     policy,
     service,
 )
-
-if TYPE_CHECKING:
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 
 def matching(key: str, operator: str, *values: str) -> Object:

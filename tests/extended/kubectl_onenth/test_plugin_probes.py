@@ -1,10 +1,8 @@
 """Test which paths ``explain --connect`` probes, and how it reports on the matrix."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
-from agent.diagnostics.probe.model import Fate, Origin, Outcome
+from agent.diagnostics.probe.model import Fate, Origin, Outcome, Path
 from agent.proxy.state.model import FailoverLevel
 from tests.support import objects
 from tests.support.kubectl_onenth.inspected_node import DROPPED
@@ -12,6 +10,7 @@ from tests.support.kubectl_onenth.shop import (
     BALANCER,
     CONNECTING,
     NODE_PORT,
+    Shop,
     accepts_only_from_own_node,
     alias,
     answering,
@@ -21,11 +20,7 @@ from tests.support.kubectl_onenth.shop import (
     server,
     service,
 )
-
-if TYPE_CHECKING:
-    from agent.diagnostics.probe.model import Path
-    from tests.support.kubectl_onenth.shop import Shop
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 SILENCE = Fate(Outcome.NO_REPLY, "no reply came", met_policy=True)
 

@@ -1,18 +1,13 @@
 """Test how ``kubectl onenth explain`` says why no pod is ready, from statuses and Events."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 import yaml
 
-from tests.support.kubectl_onenth.exec_cluster import warning
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, warning
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.shop import Shop, server, service
+from tests.support.objects import Object
 from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
-    from tests.support.objects import Object
 
 CREATING = "no pod is ready: container main is waiting: ContainerCreating"
 NO_CONFIG_MAP = 'MountVolume.SetUp failed for volume "config" : configmap "settings" not found'

@@ -1,11 +1,10 @@
 """Nodes that the DaemonSet skips on purpose, such as Fargate nodes, aren't reported as broken."""
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.kubectl_onenth.exec_cluster import FakeNode
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, RunCommand
 from tests.support.kubectl_onenth.plugin import (
     agent_status,
     connections,
@@ -14,12 +13,8 @@ from tests.support.kubectl_onenth.plugin import (
     web_objects,
     with_rules,
 )
-from tests.support.kubectl_onenth.shop import CONNECTING, FROM_CLIENT, NODE_PORT, service
+from tests.support.kubectl_onenth.shop import CONNECTING, FROM_CLIENT, NODE_PORT, Shop, service
 from tests.support.node_types import SUPPORTED, UNSUPPORTED
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster, RunCommand
-    from tests.support.kubectl_onenth.shop import Shop
 
 
 def nodes_without_agents(labels_by_name: dict[str, dict[str, str]]) -> list[FakeNode]:

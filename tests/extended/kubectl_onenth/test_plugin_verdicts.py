@@ -8,8 +8,6 @@ The ``shop`` fixture simulates two nodes whose rules are generated from each tes
 possibly with a note, 1 for a failure, and 2 for an incomplete check.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.addresses import Family
@@ -33,9 +31,7 @@ from tests.support.kubectl_onenth.shop import (
     server,
     service,
 )
-
-if TYPE_CHECKING:
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 
 @pytest.mark.parametrize("policies", [[], [policy({"app": "client"}, egress=[{}])]])

@@ -5,11 +5,11 @@ import socket
 import subprocess
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 from aiohttp import web
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
 from agent.report.http.http_server import HttpServer, Limits
@@ -18,11 +18,6 @@ from agent.report.metrics_route import metrics_route
 from tests.long.soak import flooder
 from tests.support.paths import ROOT
 from tests.support.report.serving import ANY_PORT, ask, serving
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from prometheus_client import Metric
 
 
 @contextlib.contextmanager

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import json
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -23,9 +24,6 @@ from tests.support import decoded as cluster
 from tests.support.report import chromium
 from tests.support.report.conditions import CONDITIONS, provoke
 from tests.support.report.reporting_harness import ReportingHarness
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 HTML = "<img/src=x/onerror=document.title='broken'>&amp;"
 

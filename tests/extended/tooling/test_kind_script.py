@@ -6,16 +6,13 @@ The cases that need a real cluster are in ``e2e/extended/test_make_kind.py``.
 import os
 import shutil
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from agent.cli.status import as_text
 from agent.report.agent_status import AgentState, FamilyStatus, Status
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PROGRAMS = ("docker", "kind", "kubectl")
 

@@ -1,16 +1,11 @@
 """Test ``onenth verify``, ``explain`` and ``cleanup`` on the rules that an agent has written."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host
 from tests.support.objects import endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host
 
 pytestmark = pytest.mark.parametrize("backend", ["nft", NFTABLES])
 

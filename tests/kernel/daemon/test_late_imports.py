@@ -4,17 +4,13 @@ import signal
 import socket
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.fakes.apiserver import Fault
-from tests.support.netns.running import BACKENDS, NFTABLES, iptables
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, RunningAgent, iptables
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, RunningAgent
 
 PAGES = ("/metrics", "/statusz", "/proxyMode", "/healthz", "/missing")
 ODD_REQUESTS = (

@@ -1,6 +1,6 @@
 """Test retries, ejections and resets, with default settings."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -8,9 +8,6 @@ from agent.diagnostics.testbed.namespaces import is_in_user_namespace
 from tests.support.failover.endpoints import REFUSED, RESET
 from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.skipif(
     is_in_user_namespace(), reason="needs failover, which takes real root: run `sudo make test`"

@@ -2,13 +2,14 @@
 
 import contextlib
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from tests.support.netns.connections import no_connection_fails
 from tests.support.netns.running import NFTABLES
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import (
     endpoint,
     endpoint_slice,
@@ -18,11 +19,6 @@ from tests.support.objects import (
     terminating,
 )
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.support.netns.small_cluster import SmallCluster
 
 STABLE_IP, ROLLING_IP = "10.97.4.1", "10.97.4.2"
 

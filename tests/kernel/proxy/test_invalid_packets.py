@@ -1,19 +1,15 @@
 """Test the rule that drops packets which conntrack marks INVALID, and its counter."""
 
 import socket
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support import objects
 from tests.support.netns import raw
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host, RunningAgent
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, RunningAgent
-    from tests.support.netns.small_cluster import SmallCluster
 
 BE_LIBERAL_SYSCTL = "net/netfilter/nf_conntrack_tcp_be_liberal"
 

@@ -3,17 +3,12 @@
 An *audit* is the agent's periodic check that the kernel still has the rules it applied.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.support.netns.other_programs import REPAIRED, restore
-from tests.support.netns.running import BACKENDS, NFTABLES, without_history
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, Tables, without_history
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, Tables
 
 CLUSTER_IP = "10.96.0.1"
 WEB_CHAIN = "KUBE-SVC-LOLE4ISW44XBNF3G"  # default/web, TCP

@@ -6,19 +6,15 @@ an index into ``(IPv4, IPv6)`` pairs. For each target, ``dial`` returns either
 """
 
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from agent.proxy.cluster.objects import ANNOTATION_SOURCE_RANGES
 from tests.support import objects as builders
 from tests.support.netns.connections import DialTarget, dial, dial_all
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.testbed import Testbed
-    from tests.support.netns.small_cluster import SmallCluster
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=builders.FAMILIES)
 BRIDGE_IPS = ("10.64.0.1", "fd00:10:64::1")

@@ -12,23 +12,18 @@ import contextlib
 import difflib
 import itertools
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from agent.diagnostics.testbed import namespaces
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from tests.support import objects as builders
 from tests.support.netns.connections import DialTarget, dial_all
 from tests.support.netns.running import BACKENDS, NFTABLES, iptables
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import OTHER_NODE, endpoint, port, terminating
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.testbed import Testbed
-    from tests.support.netns.small_cluster import SmallCluster
 
 # Each cell names the pod that replies and, in parentheses, whose IP it sees as the source: the
 # calling pod's, the external client's, or the node's (as after masquerading). pod-1 runs on this

@@ -3,17 +3,12 @@
 The agent uses the official Kubernetes client to talk to ``host.api``, a fake API server.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.support import objects
-from tests.support.netns.running import HOST_IPS, NFTABLES, serve_api
+from tests.support.netns.running import HOST_IPS, NFTABLES, Host, RunningAgent, serve_api
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, RunningAgent
 
 pytestmark = pytest.mark.parametrize("backend", ["nft", NFTABLES])
 

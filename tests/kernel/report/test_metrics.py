@@ -1,17 +1,13 @@
 """Test the metrics that a running agent exports to Prometheus."""
 
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support import objects
-from tests.support.netns.running import BACKENDS, NFTABLES
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, RunningAgent
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, RunningAgent
 
 CLUSTER_IP, POD, REMOTE = "10.96.0.1", "10.0.0.1", "10.0.1.1"
 

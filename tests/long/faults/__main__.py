@@ -17,18 +17,14 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.proxy.state.model import FAILOVER_LEVELS
 from tests.long.faults.catalogue import FAULTS
-from tests.long.faults.run import PATIENCE, play
+from tests.long.faults.run import PATIENCE, Result, play
 from tests.long.faults.schedule import ALL_BACKENDS, draw
 from tests.long.faults.stage import Stage
 from tests.support import programs
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from tests.long.faults.run import Result
 
 #: A worker stops after this many failed runs.
 _MAX_FAILURES = 5

@@ -6,7 +6,8 @@ Usage: ``python -m tests.long.faults.broken [BUG ...]``, where each name is a ke
 import dataclasses
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from agent.errors import ReadError, RestoreError
 from agent.failover import node_detector
@@ -17,12 +18,8 @@ from agent.proxy.cluster.source import ListReplaced, Upserted
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.sync import audit
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.state.store import Store
 from agent.proxy.sync import controller, family_loop, family_syncer, takeover
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.proxy.state.store import Store
 
 
 def _replace(owner: object, name: str, value: object) -> None:

@@ -1,7 +1,5 @@
 """Every fault that the fault tests can inject, keyed by a name such as ``API server: slow``."""
 
-from typing import TYPE_CHECKING
-
 from tests.long.faults import (
     faults_api,
     faults_failover,
@@ -12,9 +10,7 @@ from tests.long.faults import (
     faults_tables,
     faults_tools,
 )
-
-if TYPE_CHECKING:
-    from tests.long.faults.schedule import Fault
+from tests.long.faults.schedule import Fault
 
 FAULTS: dict[str, Fault] = {
     fault.name: fault

@@ -9,10 +9,8 @@ The netlink messages and attributes are defined in ``linux/netfilter/nfnetlink_c
 import socket
 import struct
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.namespaces import Namespace
 
 MARK = 0x6F6E6E
 #: If ``nf_conntrack_max`` exceeds this, the tests simulate a full table instead of filling it.

@@ -6,21 +6,16 @@ expires old resourceVersions to force a relist, and ``heal()`` undoes ``fail()``
 """
 
 import json
+import random
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from tests.long.faults.agent import READ_TIMEOUT
-from tests.long.faults.schedule import Fault
+from tests.long.faults.run import Run
+from tests.long.faults.schedule import ChangeType, Fault
 from tests.support.fakes.apiserver import Fault as FaultyResponse
 from tests.support.fakes.store import BY_KIND
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
-    from tests.long.faults.schedule import ChangeType
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 PLURALS = ("services", "endpointslices", "nodes")
 _RESOURCES = {"Service": "services", "EndpointSlice": "endpointslices", "Node": "nodes"}

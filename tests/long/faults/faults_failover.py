@@ -13,8 +13,9 @@ then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 import contextlib
+import random
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import PORT
@@ -23,15 +24,9 @@ from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from tests.long.faults import services
 from tests.long.faults.faults_tables import some_families
 from tests.long.faults.faults_tools import rejecting
-from tests.long.faults.run import GuaranteeError
+from tests.long.faults.run import GuaranteeError, Run
 from tests.long.faults.schedule import FAILOVER, Fault
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
 
 #: Values for the placeholders in the nft commands below. ``web`` is the cluster IP of a Service
 #: that receives test traffic, and ``unused`` belongs to no Service.

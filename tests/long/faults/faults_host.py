@@ -5,18 +5,14 @@ then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 import contextlib
+import random
 import signal
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from tests.long.faults import conntrack
+from tests.long.faults.run import Run
 from tests.long.faults.schedule import Breaks, Fault
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
 
 _HOOK = "{ type filter hook prerouting priority -150; }"
 

@@ -3,20 +3,16 @@
 The agent must notice each change and repair the table.
 """
 
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Iterator
 
 from agent.addresses import Family
 from agent.proxy.state.model import Algorithm
 from tests.long.faults.faults_tables import AUDIT_SECONDS, REPAIR_EVENTS, some_families
 from tests.long.faults.oracle import FOREIGN
+from tests.long.faults.run import Run
 from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
 
 #: Values for the placeholders in the nft commands below. ``web`` is the cluster IP of a Service
 #: that receives test traffic, and ``unused`` belongs to no Service.

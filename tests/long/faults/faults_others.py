@@ -6,21 +6,16 @@ Each fault is a generator that injects the fault, yields while the test changes 
 then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
+import random
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from agent.addresses import Family
-from tests.long.faults.run import PERIOD
+from tests.long.faults.run import PERIOD, Run
 from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import KUBE_PROXY, NFTABLES, tables
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
 
 CONTESTED = "another program keeps changing the rules, restoring them each time"
 _KUBE_PROXY_RUNS = "another kube-proxy is running"

@@ -7,22 +7,17 @@ could hide a stuck agent.
 """
 
 import contextlib
+import random
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.long.faults import faults_failover, faults_nftables, faults_tables, netlink
-from tests.long.faults.run import PERIOD
+from tests.long.faults.run import PERIOD, Run
 from tests.long.faults.schedule import ALL_BACKENDS, FAILOVER, Breaks, Fault
 from tests.support.netns.running import BACKENDS, NFTABLES
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
-
-    from tests.long.faults.run import Run
-
-    Impairment = Callable[[Run, random.Random], contextlib.AbstractContextManager[None]]
+Impairment = Callable[[Run, random.Random], contextlib.AbstractContextManager[None]]
 
 #: Long enough for a failing check to be replaced by a full sync, and for that to become overdue.
 _IMPAIRED_SECONDS = 4.5 * PERIOD

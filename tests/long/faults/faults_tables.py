@@ -9,23 +9,16 @@ then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 
 import contextlib
 import functools
+import random
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import NamespaceError
 from tests.long.faults.oracle import FOREIGN
-from tests.long.faults.run import FULL_SYNC, PERIOD
-from tests.long.faults.schedule import Breaks, Fault
-from tests.support.netns.running import BACKENDS, NFTABLES
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from agent.addresses import Family
-    from tests.long.faults.run import Run
-    from tests.long.faults.schedule import ChangeType
-    from tests.support.netns.running import Tables
+from tests.long.faults.run import FULL_SYNC, PERIOD, Run
+from tests.long.faults.schedule import Breaks, ChangeType, Fault
+from tests.support.netns.running import BACKENDS, NFTABLES, Tables
 
 _BUILT_IN = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 #: Log events that indicate a repair. A full sync for an unrelated reason counts too, because it may

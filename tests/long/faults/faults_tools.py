@@ -12,19 +12,14 @@ then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 
 import fcntl
 import os
+import random
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from tests.long.faults.agent import LOCK_WAIT, TOOL_TIMEOUT
-from tests.long.faults.schedule import Breaks, Fault
+from tests.long.faults.run import Run
+from tests.long.faults.schedule import Breaks, ChangeType, Fault
 from tests.support.netns.running import BACKENDS, NFTABLES
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator
-
-    from tests.long.faults.run import Run
-    from tests.long.faults.schedule import ChangeType
 
 #: Prefixes that restrict a shell snippet to restores or to read commands.
 _RESTORE = 'case "$1" in *-restore | --check | --file) ;; *) exec "$real" "$@" ;; esac\n'

@@ -8,14 +8,12 @@ import contextlib
 import errno
 import os
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 from agent.errors import NetlinkError
 from agent.linux import netlink, nftables_netlink
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 #: The names of the control files.
 READS, WRITES = "netlink-reads", "netlink-writes"

@@ -11,7 +11,8 @@ or map appears as a chain with one rule per element.
 import contextlib
 import dataclasses
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from agent import logs
 from agent.addresses import Family
@@ -28,10 +29,11 @@ from agent.linux.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes import configured_mode
 from agent.proxy.cluster.objects import EndpointSlice, Kind, Node, Service
 from agent.proxy.config.click_options import default_config
-from agent.proxy.config.settings import algorithm_policy
+from agent.proxy.config.settings import Config, algorithm_policy
+from agent.proxy.iptables.rules.ruleset import Layout
 from agent.proxy.kernel_facts import FactsReader
 from agent.proxy.state.destinations import Destinations
-from agent.proxy.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
+from agent.proxy.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, NodeConfig
 from agent.proxy.state.node import (
     KernelFacts,
     NodeInfo,
@@ -41,10 +43,12 @@ from agent.proxy.state.node import (
     open_node_port_ips,
 )
 from agent.proxy.state.store import DesiredState, Store
+from tests.support.fakes.apiserver import FakeAPIServer
 from tests.support.fakes.store import BY_KIND
 from tests.support.netns.running import (
     NFTABLES,
     NamespaceRunner,
+    Tables,
     iptables,
     nftables_objects,
     tables,
@@ -52,15 +56,6 @@ from tests.support.netns.running import (
 )
 from tests.support.objects import convert
 from tests.support.parity_cases import with_client_sets
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.config.settings import Config
-    from agent.proxy.iptables.rules.ruleset import Layout
-    from agent.proxy.state.model import NodeConfig
-    from tests.support.fakes.apiserver import FakeAPIServer
-    from tests.support.netns.running import Tables
 
 #: Marks the chains and rules of other programs, which the agent must not change.
 FOREIGN = "FOREIGN"

@@ -18,7 +18,9 @@ import random
 import shutil
 import time
 import traceback
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Self
 
 import yaml
 
@@ -37,7 +39,8 @@ from tests.long.faults.oracle import (
     failover_table,
     own_rules,
 )
-from tests.long.faults.schedule import FAILOVER, Breaks, algorithms_of
+from tests.long.faults.schedule import FAILOVER, Breaks, Fault, Schedule, Step, algorithms_of
+from tests.long.faults.stage import Stage
 from tests.long.faults.traffic import INTERVAL
 from tests.support import objects
 from tests.support.kubeconfig import single_context
@@ -51,13 +54,6 @@ from tests.support.netns.running import (
     tables,
 )
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from tests.long.faults.schedule import Fault, Schedule, Step
-    from tests.long.faults.stage import Stage
 
 #: The agent's sync period in seconds, which is how often it checks the kernel for modified rules.
 PERIOD = 1

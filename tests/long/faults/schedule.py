@@ -8,19 +8,15 @@ import contextlib
 import dataclasses
 import enum
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping
 
 from agent.proxy.config.settings import MODE_ALGORITHMS
+from agent.proxy.iptables.rules.ruleset import Layout
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
+from tests.long.faults.run import Run
 from tests.support.netns.running import BACKENDS, NFTABLES
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from agent.proxy.iptables.rules.ruleset import Layout
-    from tests.long.faults.run import Run
-
-    ChangeType = Callable[[Run, random.Random], Iterator[None]]
+ChangeType = Callable[[Run, random.Random], Iterator[None]]
 
 #: ``legacy`` and ``nft`` (the iptables backends), plus ``nftables``, which selects nftables mode.
 ALL_BACKENDS = (*BACKENDS, NFTABLES)

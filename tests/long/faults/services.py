@@ -7,20 +7,14 @@ Each ``pods`` argument lists five test pods: three on the agent's node, one on a
 *failing pod*, which drops or refuses connections during some faults.
 """
 
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Iterator, Sequence
 
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, Pod
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
 from agent.proxy.state.model import Algorithm
 from tests.long.faults.traffic import Target
-from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Iterator, Sequence
-
-    from agent.diagnostics.testbed.testbed import Pod
-    from tests.support.objects import Object
+from tests.support.objects import OTHER_NODE, Object, endpoint, endpoint_slice, port, service
 
 NODE_PORT, LOCAL_NODE_PORT = 30080, 30090
 _LB = ("203.0.113.10", "2001:db8:1::10")

@@ -4,20 +4,17 @@ import contextlib
 import dataclasses
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import trustme
 
 from agent.diagnostics.testbed import namespaces
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.diagnostics.testbed.testbed import Testbed
+from agent.diagnostics.testbed.testbed import Pod, Testbed
 from tests.long.faults.clock import WallClockOffset
 from tests.long.faults.oracle import Oracle
 from tests.long.faults.tools import Tools
 from tests.long.faults.traffic import Traffic
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.testbed import Pod
 
 
 @dataclasses.dataclass(frozen=True)

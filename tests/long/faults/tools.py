@@ -7,13 +7,10 @@ for example, and then runs the real binary.
 
 import contextlib
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from tests.support.netns.shim import PROGRAMS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 _WRAPPER = """\
 #!/bin/sh

@@ -19,16 +19,14 @@ import json
 import socket
 import sys
 import time
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pyroute2 import netns
 
 from agent.diagnostics.testbed.namespaces import Child, Namespace
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 #: Seconds allowed to connect and get a response. This leaves time for TCP to retransmit a lost SYN,
 #: which happens after one second.

@@ -23,16 +23,13 @@ import signal
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.long.isolation.generator import Shape, objects, random_shape
 from tests.long.isolation.trial import Phase, StalledError, new_trial
 from tests.long.soak.soak import print_line
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BACKENDS = ("nft", NFTABLES, "legacy")
 PHASES = ("create", "restart", "reboot", "delete")

@@ -8,16 +8,19 @@ import dataclasses
 import ipaddress
 import itertools
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
 from agent.proxy.state import limits
-from tests.support.objects import FAMILIES, NODE, OTHER_NODE, endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from tests.support.objects import Object
+from tests.support.objects import (
+    FAMILIES,
+    NODE,
+    OTHER_NODE,
+    Object,
+    endpoint,
+    endpoint_slice,
+    service,
+)
 
 NAMESPACE = "tenant"
 #: The API server's limits on one EndpointSlice.

@@ -11,22 +11,16 @@ import itertools
 import json
 import socket
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import psutil
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from tests.long.isolation.generator import NAMESPACE
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import HOST_IPS, NFTABLES, Host
-from tests.support.objects import endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from tests.support.netns.running import RunningAgent
-    from tests.support.objects import Object
+from tests.support.netns.running import HOST_IPS, NFTABLES, Host, RunningAgent
+from tests.support.objects import Object, endpoint_slice, port, service
 
 _NETWORK = """
 link set lo up

@@ -8,15 +8,12 @@ exposes leaks in state keyed by name. Pod IPs are reused from a pool, as in a re
 import datetime as dt
 import ipaddress
 import itertools
-from typing import TYPE_CHECKING, Any, NamedTuple
+import random
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from tests.support import objects
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from tests.support.fakes.apiserver import FakeAPIServer
+from tests.support.fakes.apiserver import FakeAPIServer
 
 ENDPOINTS = 10
 ALL_CIDRS = ("0.0.0.0/0", "::/0")

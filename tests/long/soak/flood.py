@@ -17,21 +17,16 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name, sweep
 from tests.long.soak import flooder, vitals
 from tests.long.soak.churn import ALL_ADDRESSES, Churn
 from tests.support import objects
-from tests.support.netns.running import BACKENDS, NFTABLES, Host, environment, fetch
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, RunningAgent, environment, fetch
 from tests.support.paths import ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import RunningAgent
 
 #: The metrics port, the health port and a health check node port, each with the path to request.
 PORTS = ((10249, "/metrics"), (10256, "/healthz"), (30500, "/"))

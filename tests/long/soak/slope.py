@@ -10,10 +10,7 @@ import dataclasses
 import itertools
 import math
 import statistics
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
 
 BLOCKS = 20
 #: 97.5% quantile of Student's t with ``BLOCKS - 2`` degrees of freedom.

@@ -12,8 +12,9 @@ import socket
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import msgspec
 
@@ -25,14 +26,10 @@ from agent.proxy.state.model import Algorithm
 from tests.long.faults.oracle import Oracle, Settings, differences, failover_table, own_rules
 from tests.long.soak import slope, vitals
 from tests.long.soak.churn import ALL_ADDRESSES, ALL_CIDRS, Churn
+from tests.support.fakes.handler import Watch
 from tests.support.netns.running import NFTABLES, Host, RunningAgent, iptables
 from tests.support.objects import NODE
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.fakes.handler import Watch
 
 _PLURALS = ("services", "endpointslices", "nodes")
 _MB = 1024 * 1024

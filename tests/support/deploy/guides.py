@@ -3,16 +3,13 @@
 import enum
 import re
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from agent import __version__
 from tests.support import programs
 from tests.support.deploy.doc_commands import Example, read_examples
 from tests.support.paths import ROOT
 from tests.support.user_env import user_environment
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NEW_CLUSTER = "docs/install.md"
 _MIGRATE = "docs/migrate.md"

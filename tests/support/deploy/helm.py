@@ -1,16 +1,14 @@
 """Render and package onenth's Helm chart with the real helm binary. No cluster is needed."""
 
 import subprocess
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import yaml
 
 from tests.support import programs
 from tests.support.objects import NODE
 from tests.support.paths import DEPLOY
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CHART = DEPLOY / "chart"
 #: The one value that a checkout's chart requires, as a command-line option.

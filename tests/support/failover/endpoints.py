@@ -15,16 +15,13 @@ import socket
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable, Iterable
+from typing import Self
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.packets import ACK, SYN, tcp_segment
 from tests.support.objects import TARGET
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 REFUSED = "ECONNREFUSED"
 RESET = "ECONNRESET"

@@ -23,11 +23,16 @@ import resource
 import socket
 import tempfile
 import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+
+import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.proxy.cluster.objects import LABEL_ZONE
@@ -37,15 +42,6 @@ from tests.support.netns.running import RunningAgent, serve_api
 from tests.support.netns.small_cluster import Marker, disable_icmp_rate_limit
 from tests.support.objects import NODE, OTHER_NODE, TARGET
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Callable, Sequence
-
-    import pytest
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-
 
 V4 = 0
 V6 = 1

@@ -16,8 +16,9 @@ import struct
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import yaml
 
@@ -25,9 +26,6 @@ from tests.support.fakes.handler import Fault, Handler, HTTPServer, PendingFault
 from tests.support.fakes.store import RESOURCES
 from tests.support.kubeconfig import single_context
 from tests.support.objects import generated_cluster, named_node
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 __all__ = ["FakeAPIServer", "Fault", "Request", "write_kubeconfig"]
 

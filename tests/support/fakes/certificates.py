@@ -5,15 +5,13 @@ The chains are grouped by how Go's verifier treats them, because that is what ku
 
 import datetime as dt
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _NOW = dt.datetime.now(dt.UTC)
 _DAY = dt.timedelta(days=1)

@@ -2,21 +2,23 @@
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 
 from agent.addresses import Family
 from agent.errors import LeftoverError
-from agent.proxy.cluster.objects import EndpointSlice, Kind, Service
-from agent.proxy.cluster.source import ListReplaced, ObjectRejected, Upserted
-from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Object, Service
+from agent.proxy.cluster.source import Event, ListReplaced, ObjectRejected, Upserted
+from agent.proxy.iptables.rules.ruleset import Layout, RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.endpoint_slices import PendingTriggerTimes
 from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
+from agent.proxy.state.services import Problem
 from agent.proxy.state.store import Store
 from agent.proxy.sync.controller import Controller
-from agent.proxy.sync.events import ObjectChecked
+from agent.proxy.sync.events import ObjectChecked, SyncEvent, WorkerEvent
 from agent.proxy.sync.family_loop import FamilyLoop
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
@@ -24,15 +26,6 @@ from agent.proxy.sync.takeover import LeftoverList, Takeover
 from tests.support import decoded as cluster
 from tests.support.decoded import NODE
 from tests.support.fakes.kernel import FakeKernel, without_stamp
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.proxy.cluster.objects import Key, Object
-    from agent.proxy.cluster.source import Event
-    from agent.proxy.iptables.rules.ruleset import Layout
-    from agent.proxy.state.services import Problem
-    from agent.proxy.sync.events import SyncEvent, WorkerEvent
 
 V4, V6 = Family.V4, Family.V6
 #: The agent's simulated startup time, as a Unix timestamp.

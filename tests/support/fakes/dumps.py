@@ -1,6 +1,6 @@
 """Generate dumps (``iptables-save`` output) for a sample cluster."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from agent.addresses import Family
 from agent.proxy.iptables.rules.chain_names import CANARY
@@ -12,9 +12,6 @@ from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_con
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 TABLES = ("mangle", "nat", "filter")
 #: The endpoint IPs of the sample Services, sorted as strings.

@@ -2,13 +2,14 @@
 
 import collections
 import gzip
+import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -23,10 +24,6 @@ from tests.support.fakes.store import (
     parse_selector,
 )
 from tests.support.threads import API_CONNECTION_THREAD
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterator
 
 _ENCODE = msgspec.json.Encoder().encode
 #: Duration in seconds of a watch without ``timeoutSeconds``.

@@ -2,23 +2,20 @@
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.addresses import Family
 from agent.errors import RestoreError
-from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.rules.ruleset import Layout, RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
+from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_syncer import SyncResult
 from tests.support.clock import Clock
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel, without_stamp
 from tests.support.fakes.walk import Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.ruleset import Layout
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.family_syncer import SyncResult
 
 #: The chains of the Service port shop/web:http and of its endpoint 10.0.0.1.
 SVC, SEP = "KUBE-SVC-67NZLRHBNDSAWJRO", "KUBE-SEP-CABXVTEVWWXCT3SI"

@@ -10,7 +10,7 @@ section fails, the earlier ones stay committed.
 import math
 import re
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from agent.addresses import Family
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
@@ -18,14 +18,10 @@ from agent.proxy.iptables.rules.chain_names import CANARY, PROBE_CHAIN
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from tests.support.fakes.kernel_transaction import (
     BUILT_IN,
+    Chains,
     RejectedInputError,
     TableTransaction,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from tests.support.fakes.kernel_transaction import Chains
 
 
 def without_stamp(chains: dict[str, list[str]]) -> dict[str, list[str]]:

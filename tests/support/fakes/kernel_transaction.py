@@ -4,14 +4,11 @@ A section runs from a header such as ``*nat`` to ``COMMIT``.
 """
 
 import dataclasses
-from typing import TYPE_CHECKING
+import re
+from collections.abc import Container, Sequence
 
 from tests.support.fakes import kernel_rule
 from tests.support.fakes.kernel_rule import TARGET_HOOKS, KernelRule, RuleError, words
-
-if TYPE_CHECKING:
-    import re
-    from collections.abc import Container, Sequence
 
 Chains = dict[str, list[KernelRule]]
 

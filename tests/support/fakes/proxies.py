@@ -4,12 +4,10 @@ import contextlib
 import select
 import socket
 import socketserver
+import ssl
 import threading
-from typing import TYPE_CHECKING, Self
+from typing import Self
 from urllib.parse import urlsplit
-
-if TYPE_CHECKING:
-    import ssl
 
 
 class _Tunnel(socketserver.StreamRequestHandler):

@@ -13,12 +13,10 @@ import copy
 import threading
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _ENCODE = msgspec.json.Encoder().encode
 #: The supported field selectors. The last two apply to Services.

@@ -9,14 +9,11 @@ checks never match and the endpoint is always selected at random.
 
 import dataclasses
 import ipaddress
+from collections.abc import Iterator
 from fractions import Fraction
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.fakes.kernel import FakeKernel
-    from tests.support.fakes.kernel_rule import KernelRule, Match
+from tests.support.fakes.kernel import FakeKernel
+from tests.support.fakes.kernel_rule import KernelRule, Match
 
 REFUSED, DROPPED, UNTRANSLATED = "refused", "dropped", "untranslated"
 MAX_DEPTH = 20

@@ -19,7 +19,7 @@ tests/extended/kernel/kubectl_onenth/test_common_faults.py runs:
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from tests.support import objects
 from tests.support.kubectl_onenth.dns_server import EXTERNAL_NAME
@@ -36,9 +36,7 @@ from tests.support.kubectl_onenth.scene import (
     node_ip,
     web_pod,
 )
-
-if TYPE_CHECKING:
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 SetUp = Callable[[Scene], None]
 

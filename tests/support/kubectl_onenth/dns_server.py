@@ -6,18 +6,13 @@ Both work from a ``Scene``, which describes a test cluster's Services, pods and 
 import contextlib
 import socket
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import dns.message
 import dns.query
 import dns.rrset
 
-from tests.support.kubectl_onenth.scene import EXTERNAL
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.kubectl_onenth.scene import Scene, ScenePod
+from tests.support.kubectl_onenth.scene import EXTERNAL, Scene, ScenePod
 
 #: The only name outside the cluster domain that resolves.
 EXTERNAL_NAME = "db.example.test"

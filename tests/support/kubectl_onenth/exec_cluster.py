@@ -12,8 +12,9 @@ import json
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any, Self
 
 import yaml
 from aiohttp import web
@@ -23,12 +24,7 @@ from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes import certificates
 from tests.support.kubeconfig import single_context
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from pathlib import Path
-
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 RunCommand = Callable[[Sequence[str]], CommandOutput]
 TOKEN = "token-of-the-user"  # noqa: S105

@@ -8,7 +8,8 @@ import base64
 import dataclasses
 import functools
 import zlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 from unittest.mock import Mock
 
 import msgspec
@@ -25,14 +26,10 @@ from agent.diagnostics.probe.model import (
     Path,
     ProbeReport,
 )
+from agent.diagnostics.programmed import ProgrammedDestination
 from agent.diagnostics.readers.iptables import IptablesReader
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from kubectl_onenth.reports.responses import CommandOutput
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.diagnostics.programmed import ProgrammedDestination
 
 DROPPED = Fate(Outcome.STOPPED, "dropped by filter FORWARD rule 1", rule="-A FORWARD -j DROP")
 DENIED = Fate(Outcome.STOPPED, "dropped by filter cali-tw-1 rule 3", is_policy=True)

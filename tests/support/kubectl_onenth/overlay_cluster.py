@@ -15,8 +15,8 @@ import select
 import socket
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pyroute2 import Conntrack
 
@@ -27,18 +27,13 @@ from tests.support import objects
 from tests.support.commands import onenth
 from tests.support.kubectl_onenth import dns_server
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode
-from tests.support.kubectl_onenth.scene import EXTERNAL, NODES, node_ip
+from tests.support.kubectl_onenth.scene import EXTERNAL, NODES, Scene, ScenePod, node_ip
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.neighbors import Neighbors, Networks
 from tests.support.netns.running import ALL_EXTERNAL_IPS, RunningAgent, serve_api
+from tests.support.objects import Object
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from tests.support.kubectl_onenth.scene import Scene, ScenePod
-    from tests.support.objects import Object
 
 #: A *slot* is the last octet of a pod's IP: the pod in slot 11 of node 2 is 10.244.2.11. Each node
 #: has one network namespace per slot, which the tests reuse.

@@ -8,12 +8,15 @@ an *exec handler* (``RunCommand``), a function from the command's arguments to i
 import os
 import sys
 import tomllib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 import msgspec
 from click.testing import CliRunner, Result
 
 from agent.cli.main import load_command
+from agent.diagnostics.probe.model import Fate
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.report.agent_status import ActiveCondition, FamilyStatus, Status
 from agent.report.summary import summarize
@@ -21,17 +24,10 @@ from kubectl_onenth.commands import plugin
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects, programs
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
-from tests.support.kubectl_onenth.exec_cluster import FakeNode
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, RunCommand
 from tests.support.kubectl_onenth.inspected_node import DROPPED, InspectedNode
+from tests.support.objects import Object
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from agent.diagnostics.probe.model import Fate
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster, RunCommand
-    from tests.support.objects import Object
 
 SAMPLE_RULES = saved(rules_for(sample_store()))
 #: Maps each endpoint IP of shop/web to the name of its node.

@@ -8,16 +8,13 @@ web-b (on n3). The pod shop/client runs on n1, and the cluster DNS pods run on n
 """
 
 import dataclasses
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 from tests.support import objects
 from tests.support.kubectl_onenth.exec_cluster import pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.neighbors import Firewall
-    from tests.support.objects import Object
+from tests.support.netns.neighbors import Firewall
+from tests.support.objects import Object
 
 NODES = (1, 2, 3)
 WEB_IP, WEB_IPV6, DNS_IP = "10.96.5.5", "fd00:96::55", "10.96.0.10"

@@ -6,27 +6,22 @@ supplies the results of probes, connections and DNS queries.
 """
 
 import functools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from agent.addresses import Family
-from agent.diagnostics.probe.model import DnsResponse
+from agent.diagnostics.node_report import NodeRequest
+from agent.diagnostics.probe.model import DnsResponse, Fate, Path
 from agent.proxy.cluster.objects import Kind, is_proxied
 from agent.proxy.state.store import Store
 from agent.report.checks.findings import missing_route
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, saved
-from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
 from tests.support.kubectl_onenth.inspected_node import InspectedNode, parse_request
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.diagnostics.node_report import NodeRequest
-    from agent.diagnostics.probe.model import Fate, Path
-    from kubectl_onenth.reports.responses import CommandOutput
-    from tests.support.kubectl_onenth.exec_cluster import ExecCluster
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 FROM_CLIENT = "--from=pod/client"
 CONNECTING = f"svc/web --connect {FROM_CLIENT}"

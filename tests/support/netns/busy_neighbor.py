@@ -8,16 +8,11 @@ import contextlib
 import itertools
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
-from agent.diagnostics.testbed.namespaces import NamespaceError
+from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError
 from tests.support.netns.other_programs import restore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 COMMITS_PER_SECOND = 3
 

@@ -17,16 +17,12 @@ import socket
 import struct
 import threading
 from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import Testbed
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.diagnostics.testbed.testbed import Testbed
 
 #: An IP address and a TCP port.
 Target = tuple[str, int]

@@ -13,14 +13,11 @@ import os
 import re
 import socket
 import struct
-from typing import TYPE_CHECKING, NamedTuple, Self
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Self
 
 from agent.addresses import PROTOCOL_NUMBERS, Family, bracketed, canonical_addresses
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.namespaces import Namespace
 
 #: The addresses of the interface with the default route, which masqueraded packets get.
 _UPLINK_IPS = ("198.18.0.1", "2001:db8:eeee::1")

@@ -6,7 +6,8 @@ A ``backend`` parameter selects what programs the rules: onenth in iptables mode
 
 import contextlib
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -20,10 +21,6 @@ from tests.support.netns.requirements import skip_reason
 from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, NFTABLES, Host
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 #: Every test in these directories is marked ``root``.
 KERNEL_DIRECTORIES = (ROOT / "tests/kernel", ROOT / "tests/extended/kernel")

@@ -13,17 +13,13 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pyroute2 import netns
 
 from agent.cli.main import COMMANDS, HIDDEN_COMMANDS, main
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.namespaces import Namespace
 
 #: Where imports are lazy, a preloaded process would hide one that fails or comes too late.
 CAN_FORK = sys.version_info < (3, 15)

@@ -2,22 +2,19 @@
 
 import os
 import subprocess
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
 
 import yaml
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS
 from tests.support import programs
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.netns.running import KUBE_PROXY, RunningAgent
 from tests.support.objects import FAMILIES, NODE
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 #: The base configuration, which tests can override with the ``settings`` argument.
 _BASE_CONFIG: dict[str, Any] = {

@@ -15,18 +15,14 @@ import contextlib
 import json
 import os
 import subprocess
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
+from collections.abc import Iterator, Sequence
+from typing import Any, Literal, NamedTuple, Self
 
-from agent.diagnostics.testbed.namespaces import Child
+from agent.diagnostics.testbed.namespaces import Child, Namespace
 from tests.support import programs
 from tests.support.deploy.doc_commands import FIREWALLS_PAGE, read_examples
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 Firewall = Literal["firewalld", "ufw"]
 FIREWALLS: tuple[Firewall, ...] = ("firewalld", "ufw")

@@ -2,18 +2,14 @@
 
 import json
 import re
+import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import Testbed
 from tests.support import objects
 from tests.support.netns.forked import run_onenth
-
-if TYPE_CHECKING:
-    import subprocess
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.diagnostics.testbed.testbed import Testbed
-
 
 FLAGS = ("--node-name", "node-1", "--cluster-cidr", "10.64.0.0/16,fd00:10:64::/48")
 

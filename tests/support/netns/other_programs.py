@@ -1,14 +1,9 @@
 """Simulate other programs, such as firewalls, that modify a node's rules."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-
 
 #: The event that the agent logs when it detects that another program changed its rules.
 REPAIRED = "rules were modified externally, restoring them"

@@ -1,9 +1,6 @@
 """Run a command with the privileges and the view of the sysctls that the agent has in its pod."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 #: Where the chart mounts the node's /proc/sys/net.
 SYSCTL_MOUNT = "/host/proc/sys/net"

@@ -15,27 +15,23 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.diagnostics.testbed.namespaces import NamespaceError
+from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 from agent.linux.sysctl import ROUTE_LOCALNET
 from agent.proxy.iptables.kernel import backend_choice
+from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from tests.support import programs
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.netns.forked import CAN_FORK, ForkedProcess
 from tests.support.objects import NODE, node
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 
 BACKENDS = ("nft", "legacy")
 #: A ``backend`` value that selects the agent's nftables mode rather than an iptables backend.

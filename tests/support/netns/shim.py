@@ -10,13 +10,10 @@ expressions, as in grep.
 """
 
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 PROGRAMS = ("xtables-nft-multi", "xtables-legacy-multi")
 

@@ -8,22 +8,19 @@ objects that are deleted afterward.
 import contextlib
 import itertools
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS, Testbed
 from tests.support import objects as builders
+from tests.support.fakes.apiserver import FakeAPIServer
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import BACKENDS, KUBE_PROXY, RunningAgent, serve_api
 from tests.support.objects import OTHER_NODE, TARGET
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.fakes.apiserver import FakeAPIServer
 
 
 class Marker:

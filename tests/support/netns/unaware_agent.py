@@ -6,21 +6,18 @@ then makes no progress until the file is deleted.
 
 import os
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 from agent.cli.main import main
 from agent.failover.table_syncer import TableSyncer
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.sync.drift import Drift
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.proxy.sync.drift import Drift
-
-    AuditAll = Callable[[Any], Iterator[list[Drift] | None]]
+AuditAll = Callable[[Any], Iterator[list[Drift] | None]]
 
 
 def _pausable(audit_all: AuditAll, pause: Path) -> AuditAll:

@@ -3,10 +3,7 @@
 import contextlib
 import os
 import socket
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
 
 NOBODY = 65534
 

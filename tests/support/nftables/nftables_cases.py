@@ -4,21 +4,18 @@ A parity case is a cluster state for which the rules of a real kube-proxy were r
 ``tests.support.parity_cases``).
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.nftables.rules.table_content import DesiredTable
+from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.node import PRIMARY
 from tests.support.parity_cases import (
+    Case,
     build,
     case_node,
 )
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.state.model import NodeConfig
-    from tests.support.parity_cases import Case
-
 
 RECORDED_NFTABLES = ROOT / "tests/parity/recorded/nftables.jsonl.gz"
 

@@ -1,16 +1,11 @@
 """Drive the system's Chromium to test the status page and take its screenshot."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.support import programs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from playwright.sync_api import Page
 
 _TIMEOUT_MS = 60_000
 expect.set_options(timeout=_TIMEOUT_MS)

@@ -1,7 +1,5 @@
 """Send a ``HealthState`` the events that the main loop would."""
 
-from typing import TYPE_CHECKING
-
 from agent.addresses import Family
 from agent.errors import ReadError
 from agent.proxy.cluster.objects import REQUIRED_KINDS
@@ -10,10 +8,8 @@ from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.sync import events
 from agent.proxy.sync.family_syncer import SyncResult
+from agent.report.health import HealthState
 from tests.support.fakes.kernel import FakeKernel
-
-if TYPE_CHECKING:
-    from agent.report.health import HealthState
 
 _SYNCER = IptablesSyncer(RuleSet(NodeConfig(Family.V4, "node-a")), FakeKernel(), lambda: 0.0)
 

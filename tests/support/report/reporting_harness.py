@@ -1,17 +1,15 @@
 """A harness for testing the metrics, status and Events that result from the controller's syncs."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.addresses import Family
+from agent.proxy.cluster.event_recorder import NodeEvent
+from agent.proxy.sync.events import SyncEvent
+from agent.report.agent_status import Status
 from agent.report.health import HealthState
 from agent.report.metrics import Metrics
 from agent.report.reporter import Reporter
 from tests.support.fakes.controller_harness import ControllerHarness
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.event_recorder import NodeEvent
-    from agent.proxy.sync.events import SyncEvent
-    from agent.report.agent_status import Status
 
 FACTS = {"node": "node-a", "agent": "onenth 0.1.0, Python 3.11", "iptables": "nft 1.8.9"}
 

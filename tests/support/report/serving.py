@@ -5,12 +5,9 @@ import http.client
 import itertools
 import os
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.report.http.http_server import HttpServer
+from agent.report.http.http_server import HttpServer
 
 ANY_PORT = "127.0.0.1:0"
 #: Each pytest-xdist worker (gw0, gw1, ...) gets its own block of ports, below the ephemeral range.

@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import pytest
@@ -12,9 +12,6 @@ from agent.proxy.config.click_options import SETTINGS
 from agent.proxy.config.config_file import FileContent
 from tests.support.commands import onenth
 from tests.support.objects import service
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def fits_80_columns(text: str) -> bool:

@@ -1,16 +1,14 @@
 """Tests for ``onenth render``, which prints the rules for manifests and reports what it skips."""
 
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 WEB: dict[str, Any] = {
     "apiVersion": "v1",

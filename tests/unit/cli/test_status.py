@@ -2,10 +2,11 @@
 
 import json
 import urllib.request
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 import structlog.testing
+from aiohttp import web
 from click.testing import CliRunner
 from msgspec.structs import replace
 
@@ -23,11 +24,6 @@ from agent.report.status_page import status_routes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
 from tests.support.report.reporting_harness import ReportingHarness
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from aiohttp import web
 
 
 @pytest.fixture(name="harness")

@@ -3,8 +3,8 @@
 import contextlib
 import errno
 import resource
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -24,9 +24,6 @@ from agent.proxy.state.store import Store
 from agent.proxy.sync.events import KernelChecked
 from agent.proxy.sync.takeover import Leftover, LeftoverList
 from agent.report.checks.settings_check import KernelCheck
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 @contextlib.contextmanager

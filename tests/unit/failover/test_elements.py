@@ -14,7 +14,8 @@ endpoint IPs.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -25,9 +26,6 @@ from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, CLUSTER_IPS, Element
 from agent.proxy.state.model import Algorithm, FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MANY_IPS = [f"10.1.1.{number}" for number in range(1, 101)]
 RETRY = FailoverLevel.RETRY

@@ -16,7 +16,7 @@ put ON_TRIAL: it gets traffic again, in case the ejection was wrong.
 
 import math
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Collection
 
 import pytest
 
@@ -24,9 +24,6 @@ from agent.failover.node_detector import NodeDetector, ProbeResult
 from agent.failover.nodes.probe_limit import ProbeLimit
 from agent.proxy.state.ejection import NodeState
 from tests.support.destinations import A, B, C, PeersHarness, on
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 RED, BLUE, NEW = "192.0.2.2", "192.0.2.3", "192.0.2.4"
 #: Seconds between detector steps. A power of two avoids rounding errors in the clock.

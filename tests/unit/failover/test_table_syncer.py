@@ -12,7 +12,7 @@ C are endpoint IPs.
 """
 
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable
 from unittest import mock
 
 import pytest
@@ -35,9 +35,6 @@ from agent.proxy.sync.events import (
 )
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
 
 AUDIT_PERIOD = 30.0
 

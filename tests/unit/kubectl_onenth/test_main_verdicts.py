@@ -4,19 +4,15 @@
 has the variations.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, pod
 from tests.support.kubectl_onenth.inspected_node import DENIED, DROPPED
 from tests.support.kubectl_onenth.shop import BALANCER, CONNECTING, Shop, policy, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.objects import Object
+from tests.support.objects import Object
 
 PENDING_BALANCER: Object = {**BALANCER, "ingress": []}
 

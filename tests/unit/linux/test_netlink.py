@@ -3,7 +3,8 @@
 import errno
 import socket
 import struct
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable, Iterator
+from typing import Any, Self
 from unittest.mock import Mock
 
 import pytest
@@ -18,9 +19,6 @@ from agent.errors import (
 )
 from agent.linux import conntrack, nftables_netlink
 from agent.linux.netlink import NetlinkSocket, messages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 DONE, ERROR, ENTRY = 3, 2, 0x100  # NLMSG_DONE, NLMSG_ERROR, and the type of a conntrack entry
 INTERRUPTED = 0x10  # NLM_F_DUMP_INTR

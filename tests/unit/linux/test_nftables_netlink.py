@@ -4,7 +4,8 @@
 """
 
 import struct
-from typing import TYPE_CHECKING, Self
+from collections.abc import Iterator
+from typing import Self
 
 import pytest
 
@@ -12,9 +13,6 @@ from agent.addresses import Family
 from agent.errors import DumpInterruptedError
 from agent.linux import nftables_netlink
 from agent.linux.netlink import NetlinkSocket, attribute, string
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 TABLE, OTHER_TABLE = string(1, "nat"), string(1, "filter")
 

@@ -6,15 +6,13 @@ from linux/ip_vs.h and linux/netlink.h.
 
 import socket
 import struct
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 import pytest
 from pyroute2.netlink.generic.ipvs import ipvsmsg
 
 from agent.migration.ipvs import delete_virtual_servers, has_connection
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: The IPs on kube-proxy's dummy interface, kube-ipvs0.
 SERVICE_IPS = {"10.96.0.1", "fd00:96::1"}

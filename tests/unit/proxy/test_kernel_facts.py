@@ -1,16 +1,14 @@
 """Tests for reading the sysctls and node addresses that the rules depend on."""
 
 import errno
-from typing import TYPE_CHECKING
 from unittest.mock import Mock
+
+import pytest
 
 from agent.errors import NetlinkError
 from agent.linux.interface_addresses import InterfaceAddress
 from agent.proxy import kernel_facts as facts
 from agent.proxy.node_addresses import NodeAddresses
-
-if TYPE_CHECKING:
-    import pytest
 
 
 def test_running_out_of_file_descriptors_changes_no_fact(monkeypatch: pytest.MonkeyPatch) -> None:

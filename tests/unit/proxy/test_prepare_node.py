@@ -1,6 +1,6 @@
 """Test the sysctls that ``prepare_node`` sets, with a temporary directory as ``/proc/sys``."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -9,14 +9,10 @@ from agent.addresses import Family
 from agent.linux import sysctl
 from agent.linux.sysctl import ROUTE_LOCALNET, SysctlResult
 from agent.proxy.config.loader import load
+from agent.proxy.config.settings import Config
 from agent.proxy.mode import ProxyMode
 from agent.proxy.prepare_node import desired_settings, prepare_node
 from agent.report.checks.kernel_settings import check_configured_sysctls
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.proxy.config.settings import Config
 
 _FLAGS = (
     "--conntrack-max-per-core=0",

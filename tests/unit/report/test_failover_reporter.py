@@ -3,10 +3,11 @@
 The agent probes other nodes and *ejects* unreachable ones, treating their endpoints as not ready.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import Mock
 
 from agent.addresses import Family
+from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import ConnectionsReset, FailoverChecked, NodesProbed
@@ -16,9 +17,6 @@ from agent.report.metrics import Metrics
 from agent.report.outputs import Outputs
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.event_recorder import NodeEvent
 
 
 class Harness:

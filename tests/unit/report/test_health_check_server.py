@@ -4,22 +4,17 @@ import contextlib
 import json
 import socket
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
 from agent.report.health_check_server import HealthCheckServer, service_health_response
-from agent.report.http.http_server import Limits
+from agent.report.http.http_server import Limits, Listener
 from tests.support.report.serving import ask, free_ports
 from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.report.http.http_server import Listener
 
 A, B = Key("shop", "a"), Key("shop", "b")
 LOCAL = "127.0.0.1"

@@ -10,7 +10,8 @@ A change is *overdue* once it has waited ``TIMEOUT`` seconds (twice ``syncPeriod
 import contextlib
 import dataclasses
 import http.client
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
@@ -26,9 +27,6 @@ from tests.support.decoded import node
 from tests.support.report.health import fail_sync, finish_lists, finish_sync, request_sync
 from tests.support.report.serving import free_ports
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 TIMEOUT = 60.0
 V4, V6 = Family.V4, Family.V6

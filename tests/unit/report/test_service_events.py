@@ -1,12 +1,13 @@
 """Tests for the Kubernetes Events about Services, and for the Local Services in the status."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import pytest
 
 from agent.cli.status import as_text
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.cluster.objects import Kind, Object, Service
 from agent.proxy.cluster.source import Deleted, Event
 from agent.proxy.state.limits import MAX_PORTS
@@ -20,9 +21,6 @@ from kubectl_onenth.reports.status_report import status_report
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, upsert
 from tests.support.report.reporting_harness import ReportingHarness
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.event_recorder import NodeEvent
 
 WEB = cluster.key()
 IPS = ["198.51.100.1", "198.51.100.2"]

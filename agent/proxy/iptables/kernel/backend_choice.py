@@ -22,7 +22,8 @@ import enum
 import errno
 import functools
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from agent import logs
 from agent.addresses import Family
@@ -42,10 +43,6 @@ from agent.linux.tool_failures import find_cause, is_transient_failure
 from agent.proxy.iptables.kernel.legacy_chains import legacy_chains, legacy_tables
 from agent.proxy.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
 from agent.proxy.iptables.rules import chain_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
 
 _HINT_CHAINS = {"KUBE-IPTABLES-HINT", "KUBE-KUBELET-CANARY"}
 _VERSION_TIMEOUT_SECONDS = 60.0

@@ -12,21 +12,16 @@ These functions raise KernelError if a request fails. ``set_keeper`` decides whe
 
 import re
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Container, Mapping
 
 from pyroute2 import IPSet
 
-from agent.errors import LeftoverError
+from agent.addresses import Family
+from agent.errors import KernelError, LeftoverError
 from agent.linux import ip_sets
 from agent.linux.pyroute2_query import query
 from agent.proxy.iptables.rules.chain_names import client_set
 from agent.text import abbreviate_list
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
-
-    from agent.addresses import Family
-    from agent.errors import KernelError
 
 #: The sizes of a set. The kernel needs about 16 bytes per bucket, and 64 per client.
 _BUCKETS = (512, 4096, 32768)

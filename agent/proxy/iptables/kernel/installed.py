@@ -6,20 +6,15 @@ of the Services and their endpoints are only read for the addresses that the cal
 
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator
 
-from agent.addresses import canonical_addresses
+from agent.addresses import Family, SocketAddress, canonical_addresses
 from agent.errors import KernelError, PrivilegeError
+from agent.linux.subprocess_runner import Runner
 from agent.proxy.installed_rules import InstalledServices
+from agent.proxy.iptables.kernel.backend_choice import Tool
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from agent.addresses import Family, SocketAddress
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.iptables.kernel.backend_choice import Tool
 
 #: The chains that match Services' addresses. The filter table has those without endpoints.
 _ROOTS = {

@@ -12,7 +12,7 @@ import math
 import re
 import time
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agent.addresses import Family
 from agent.errors import (
@@ -26,7 +26,8 @@ from agent.errors import (
 )
 from agent.linux import nftables_netlink
 from agent.linux.nftables_netlink import HOOKS
-from agent.linux.subprocess_runner import run_transaction, stderr_excerpt
+from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import Runner, ToolResult, run_transaction, stderr_excerpt
 from agent.linux.tool_failures import is_transient_failure
 from agent.proxy.iptables.kernel import restore_errors
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool, declared_chains
@@ -45,12 +46,6 @@ from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.syntax.save_parser import logical_lines, parse_save
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-
-    from agent.linux.ruleset import RulesetPoller
-    from agent.linux.subprocess_runner import Runner, ToolResult
 
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
 #: transaction normally takes about two seconds.

@@ -1,10 +1,11 @@
 """Remove onenth's or kube-proxy's iptables rules after a mode switch, or for ``onenth cleanup``."""
 
 from collections import Counter
+from collections.abc import Collection, Mapping
 from itertools import starmap
-from typing import TYPE_CHECKING
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import (
     KernelError,
     ParseError,
@@ -12,8 +13,11 @@ from agent.errors import (
     UnsupportedFamilyError,
 )
 from agent.linux.interface_addresses import has_interface
+from agent.linux.subprocess_runner import Runner
+from agent.proxy.iptables.kernel.backend_choice import Tool
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules import chain_names
+from agent.proxy.iptables.rules.dispatch import ChainId
 from agent.proxy.iptables.rules.service_chains import DispatchChain
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.planner import flush_steps
@@ -29,20 +33,11 @@ from agent.proxy.iptables.sync.removal import (
     ipvs_removal,
     is_services_chain,
 )
-from agent.proxy.iptables.syntax.save_parser import parse_save
+from agent.proxy.iptables.syntax.save_parser import SavedRules, parse_save
 from agent.proxy.node_addresses import IPVS_INTERFACE
 from agent.proxy.sync.takeover import CleanupResult
 from agent.proxy.sync.transactions import TransactionWriter
 from agent.text import pluralize
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from agent.addresses import Family
-    from agent.linux.subprocess_runner import Runner
-    from agent.proxy.iptables.kernel.backend_choice import Tool
-    from agent.proxy.iptables.rules.dispatch import ChainId
-    from agent.proxy.iptables.syntax.save_parser import SavedRules
 
 
 def has_service_chains(chains: Collection[str]) -> bool:

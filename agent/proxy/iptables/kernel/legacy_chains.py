@@ -10,18 +10,14 @@ therefore check ``legacy_tables`` first.
 
 import errno
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.addresses import Family
 from agent.errors import KernelError, error_from_errno
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.linux.subprocess_runner import Runner
+from agent.linux.subprocess_runner import Runner
 
 _PROGRAM = Path(__file__).with_name("legacy_chains_program.py")
 _TIMEOUT_SECONDS = 60.0

@@ -3,14 +3,10 @@
 Without the rule, the sysctl would let other hosts reach this node's 127.0.0.0/8 (CVE-2020-8558).
 """
 
-from typing import TYPE_CHECKING
-
+from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.rules.base_chains import KUBELET_JUMPS, guard_chains, localnet_guard
 from agent.proxy.iptables.rules.chain_names import KUBELET_FIREWALL
 from agent.proxy.iptables.syntax.canonical import canonical
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.kernel.iptables import Iptables
 
 
 def write_guard(kernel: Iptables) -> None:

@@ -8,21 +8,16 @@ that contains the rule, and we can still read that chain's jump targets over net
 
 import itertools
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Sequence
 
+from agent.addresses import Family
 from agent.errors import ReadError
 from agent.linux.nftables_netlink import HOOKS, IPTABLES_TABLES, chain_names, existing_chains, jumps
-from agent.linux.subprocess_runner import stderr_excerpt
+from agent.linux.subprocess_runner import Runner, ToolResult, stderr_excerpt
 from agent.linux.tool_failures import is_transient_failure
 from agent.proxy.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.proxy.iptables.syntax.rule import comment
 from agent.proxy.iptables.syntax.tokenizer import quote
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from agent.addresses import Family
-    from agent.linux.subprocess_runner import Runner, ToolResult
 
 #: The placeholder for a rule that iptables can't print. It has no target, so it is a no-op.
 UNREADABLE = comment("native nft rule that iptables cannot show")

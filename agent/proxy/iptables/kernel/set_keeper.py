@@ -7,25 +7,21 @@ during a long sync, and destroys those that are unused. On a node that has no se
 import errno
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import KernelError, NetlinkError, RestoreError, error_from_errno
 from agent.linux import ip_sets
 from agent.linux.packet_count import received_packets
 from agent.linux.worker import Worker
+from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.kernel import client_sets
 from agent.proxy.iptables.rules.chain_names import client_set
+from agent.proxy.iptables.rules.dispatch import Owner
 from agent.proxy.iptables.rules.service_chains import add_to_set, match_set
+from agent.proxy.iptables.sync.kernel_interface import Kernel, PortSets
 from agent.proxy.iptables.syntax.rule import rule
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from agent.addresses import Family
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.iptables.rules.dispatch import Owner
-    from agent.proxy.iptables.sync.kernel_interface import Kernel, PortSets
 
 _STEP_SECONDS = 0.5
 #: Every new client takes a packet, so no set can fill up until the node has received this many.

@@ -4,13 +4,10 @@ import contextlib
 import fcntl
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.errors import TRANSIENT_ERRNOS, RestoreError, RestoreErrorKind, as_kernel_error
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: The prefix for an iptables command that runs while we hold the lock, and so mustn't wait for it.
 WITHOUT_LOCK = ("env", f"XTABLES_LOCKFILE={os.devnull}")

@@ -4,18 +4,13 @@ These include the jumps from built-in chains to the KUBE-* chains, the masquerad
 rules, and the *localnet guard*, which keeps other hosts from reaching 127.0.0.0/8 or posing as it.
 """
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from agent.addresses import Family, is_loopback
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.syntax.canonical import canonical
 from agent.proxy.iptables.syntax.rule import comment, rule
-from agent.proxy.state.model import COUNTER_INVALID
-
-if TYPE_CHECKING:
-    from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
 
 NODE_PORTS_COMMENT = "kubernetes service nodeports; NOTE: this must be the last rule in this chain"
 LOOPBACK_SOURCE_COMMENT = "block incoming packets with a loopback source"

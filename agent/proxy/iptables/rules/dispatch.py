@@ -19,15 +19,13 @@ import functools
 import ipaddress
 import operator
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Iterator, KeysView
+from typing import NamedTuple
 
 from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.service_chains import DispatchChain, DispatchRule
 from agent.proxy.iptables.syntax.rule import protocol_match, rule
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, KeysView
 
 #: The Service port that a rule belongs to: (Service, port name, protocol).
 Owner = tuple[Key, str, str]

@@ -7,7 +7,9 @@ the *static* chains such as KUBE-MARK-MASQ, which don't depend on Services.
 
 import itertools
 import re
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -23,17 +25,11 @@ from agent.proxy.iptables.rules.service_chains import (
     compile_port,
     no_sets,
 )
-from agent.proxy.state.model import Endpoint, ServicePort
+from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
+from agent.proxy.state.store import ServiceRecord
 from agent.proxy.state.topology import select
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from collections.abc import Set as AbstractSet
-
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord
-
-    _PortsWithEndpoints = Sequence[tuple[ServicePort, Sequence[Endpoint]]]
+_PortsWithEndpoints = Sequence[tuple[ServicePort, Sequence[Endpoint]]]
 
 #: If the cluster has more endpoints than this (ready or not), per-endpoint rules get no comments.
 LARGE_CLUSTER_ENDPOINTS = 1000

@@ -23,7 +23,7 @@ what kube-proxy uses, so those stay put when either proxy takes over. It also ne
 """
 
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -44,11 +44,7 @@ from agent.proxy.state.model import (
     NodeConfig,
     ServicePort,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from agent.proxy.state.topology import Selection
+from agent.proxy.state.topology import Selection
 
 #: (chain name, rules), where each rule is iptables-restore text without the ``-A CHAIN`` prefix.
 NamedRules = tuple[str, tuple[str, ...]]

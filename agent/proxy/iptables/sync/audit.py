@@ -18,37 +18,32 @@ import math
 import re
 import secrets
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import (
+    Callable,
+    Container,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from collections.abc import Set as AbstractSet
+from typing import NamedTuple
 
 from agent.errors import KernelError, ReadError
-from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, base_jumps
+from agent.proxy.cluster.objects import Key
+from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, BaseJump, base_jumps
 from agent.proxy.iptables.rules.chain_names import CANARY, is_deletable, is_tree_chain
-from agent.proxy.iptables.rules.ruleset import iter_chains
+from agent.proxy.iptables.rules.dispatch import ChainId
+from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet, iter_chains
 from agent.proxy.iptables.rules.service_chains import DispatchChain
+from agent.proxy.iptables.sync.kernel_interface import Kernel
 from agent.proxy.iptables.syntax.canonical import canonical, equal
 from agent.proxy.sync.drift import Drift, sample_size
 from agent.text import unique
 
-if TYPE_CHECKING:
-    from collections.abc import (
-        Callable,
-        Container,
-        Generator,
-        Iterable,
-        Iterator,
-        Mapping,
-        Sequence,
-    )
-    from collections.abc import Set as AbstractSet
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.iptables.rules.base_chains import BaseJump
-    from agent.proxy.iptables.rules.dispatch import ChainId
-    from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
-    from agent.proxy.iptables.sync.kernel_interface import Kernel
-
-    #: A chain, with its owner and its number of rules.
-    _SizedChain = tuple[ChainId, Key | None, int]
+#: A chain, with its owner and its number of rules.
+_SizedChain = tuple[ChainId, Key | None, int]
 
 #: About how many rules to check between two syncs. Legacy reads the whole table each time.
 _RULES_PER_SLICE = 1000

@@ -4,14 +4,12 @@
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
+from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.rules.dispatch import Owner
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Key
 
 #: The names of the IP sets that each of a Service's ports uses for session affinity.
 PortSets = Mapping[Owner, Sequence[str]]

@@ -16,23 +16,18 @@ Packets can see a table between any two steps, so the order never exposes a half
 
 import itertools
 import secrets
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
+from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.rules import chain_names
-from agent.proxy.iptables.rules.base_chains import CANARY_TABLES, base_jumps
+from agent.proxy.iptables.rules.base_chains import CANARY_TABLES, BaseJump, base_jumps
+from agent.proxy.iptables.rules.dispatch import ChainId, OwnedRules
+from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
+from agent.proxy.iptables.rules.service_chains import CompiledServicePort, NamedRules
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.starting_points import StartingPoints
 from agent.proxy.sync.transactions import Step
 from agent.text import batched_by_length
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.iptables.rules.base_chains import BaseJump
-    from agent.proxy.iptables.rules.dispatch import ChainId, OwnedRules
-    from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
-    from agent.proxy.iptables.rules.service_chains import CompiledServicePort, NamedRules
 
 TableStep = Step[TableUpdate]
 

@@ -15,24 +15,20 @@ KUBE-FIREWALL-INPUT, the rest of that guard, stays for the same reason.
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
 
+from agent.errors import RestoreError
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, JUMPS
 from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
+from agent.proxy.iptables.rules.dispatch import ChainId
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.planner import deletion_steps, flush_steps
 from agent.proxy.iptables.syntax.canonical import canonical
 from agent.proxy.iptables.syntax.rule import comment, rule
+from agent.proxy.iptables.syntax.save_parser import SavedRules
 from agent.proxy.sync.quarantine import rejected_items
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from agent.errors import RestoreError
-    from agent.proxy.iptables.rules.dispatch import ChainId
-    from agent.proxy.iptables.syntax.save_parser import SavedRules
-    from agent.proxy.sync.transactions import TransactionWriter
+from agent.proxy.sync.transactions import TransactionWriter
 
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"')
 _TARGET = re.compile(r"(?:^| )-[jg] (\S+)")

@@ -12,18 +12,14 @@ therefore also pick new starting points for chains that haven't changed.
 """
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Container, Sequence
 
 import msgspec
 
+from agent.proxy.iptables.rules.dispatch import ChainId
+from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.state.rotation import first_endpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
-    from agent.proxy.iptables.rules.dispatch import ChainId
-    from agent.proxy.iptables.rules.ruleset import RuleSet
-    from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 
 #: With iptables-legacy, picking new starting points for every chain on every write is slow. Above
 #: this many round-robin rules, the chains are divided into groups, and each write refreshes one.

@@ -14,32 +14,25 @@ poll notices that, and so does the write that deletes the old stamps.
 import contextlib
 import functools
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from agent.errors import KernelError, RestoreError, RestoreErrorKind
+from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.rules.base_chains import BASE_CHAINS
 from agent.proxy.iptables.rules.chain_names import CANARY, is_deletable
-from agent.proxy.iptables.rules.dispatch import port_name
-from agent.proxy.iptables.rules.ruleset import probe_rules, sample_ports
+from agent.proxy.iptables.rules.dispatch import ChainId, port_name
+from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet, probe_rules, sample_ports
 from agent.proxy.iptables.sync import planner
 from agent.proxy.iptables.sync.audit import Audit, new_stamp
-from agent.proxy.iptables.sync.kernel_interface import TableUpdate
+from agent.proxy.iptables.sync.kernel_interface import ClientSets, Kernel, PortSets, TableUpdate
 from agent.proxy.iptables.sync.removal import delete_chains
 from agent.proxy.iptables.sync.starting_points import StartingPoints
+from agent.proxy.state.model import NodeConfig
+from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.family_syncer import FamilySyncer, Measure, RuleStatistics, SyncResult
 from agent.proxy.sync.quarantine import retry_delay
 from agent.proxy.sync.transactions import TransactionWriter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from agent.proxy.cluster.objects import Key
-    from agent.proxy.iptables.rules.dispatch import ChainId
-    from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
-    from agent.proxy.iptables.sync.kernel_interface import ClientSets, Kernel, PortSets
-    from agent.proxy.state.model import NodeConfig
-    from agent.proxy.state.store import ServiceRecord, Store
-    from agent.proxy.sync.drift import Drift
 
 #: On the nft backend, old write stamps are deleted once there are this many.
 _MAX_STAMPS = 10

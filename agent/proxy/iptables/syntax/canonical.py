@@ -8,15 +8,13 @@ is kept as it is, so a rule that has one never equals one of ours.
 
 import functools
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from agent.addresses import canonical_addresses
 from agent.errors import ParseError
 from agent.proxy.iptables.syntax.probability import denominator
 from agent.proxy.iptables.syntax.tokenizer import tokens
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 #: An option with its arguments, and with its ``!`` if it is negated: ``("!", "-s", "10.0.0.1")``.
 Option = tuple[str, ...]

@@ -9,13 +9,10 @@ single token are therefore percent-encoded (RFC 3986): ``my chain`` becomes ``my
 
 import re
 import urllib.parse
-from typing import TYPE_CHECKING
+from collections.abc import Container, Iterator
 
 from agent.errors import ParseError
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
 
 _TABLE = re.compile(r"\*([a-z]+)\s*")
 _CHAIN = re.compile(r":(\S+) (?:-|[A-Z]+)(?: \[\d+:\d+\])?\s*")

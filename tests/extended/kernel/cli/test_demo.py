@@ -5,8 +5,8 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -16,9 +16,6 @@ from tests.support.netns.running import BACKENDS
 from tests.support.netns.shim import without_iptables
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def start_demo(*flags: str, prefix: Sequence[str] = ()) -> subprocess.Popen[str]:

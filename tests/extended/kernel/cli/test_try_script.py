@@ -9,17 +9,15 @@ import secrets
 import shlex
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.support import programs
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 HELLO = "hello from 10.64.0.12\n"
 

@@ -12,21 +12,17 @@ import contextlib
 import json
 import random
 import threading
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from typing import Self
 
 from agent.diagnostics.testbed import namespaces
-from agent.diagnostics.testbed.testbed import NODE_IPS
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects as builders
 from tests.support.netns.connections import Connection, Target, call, failure_outcome
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.diagnostics.testbed.testbed import Testbed
 
 VERSIONS = ("small", "large")
 #: ``COMMON`` Services exist in both versions, and ``ADDED`` more exist only in ``large``. These

@@ -1,7 +1,7 @@
 """Tests the agent with a kube-proxy config file, with manifest files, and with one IP family."""
 
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import yaml
 
@@ -11,9 +11,6 @@ from tests.support.netns.running import HOST_IPS, Host
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.paths import DATA
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CLUSTER_IP, POD = "10.96.0.1", "10.0.0.1"
 

@@ -10,8 +10,9 @@ import mimetypes
 import re
 import sys
 import sysconfig
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -19,9 +20,6 @@ from tests.support.netns.running import BACKENDS, Host, RunningAgent
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.paths import ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 INJECTION = "$(touch /tmp/owned);`id`|sh -c 'x' -j ACCEPT\n-A INPUT -j ACCEPT"
 #: The arguments that a subprocess may be given. The first few are for a Python helper, which lists

@@ -15,12 +15,14 @@ import os
 import random
 import signal
 import time
+from collections.abc import Callable, Iterator
 from itertools import pairwise, starmap
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.extended.kernel.daemon import many_services
 from tests.extended.kernel.daemon.many_services import NOWHERE, BackgroundClients, Outcomes
@@ -29,11 +31,6 @@ from tests.support.netns.small_cluster import disable_icmp_rate_limit
 from tests.support.objects import FAMILIES
 from tests.support.user_env import original_value
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 KILLS = int(original_value("ONENTH_KILLS") or "9")
 #: Values of ``--dispatch``, which lays out KUBE-SERVICES as a flat list or as a tree of chains.

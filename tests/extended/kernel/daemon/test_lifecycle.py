@@ -7,10 +7,10 @@ import fcntl
 import os
 import signal
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from agent.linux.sysctl import ROUTE_LOCALNET
 from tests.support import objects
@@ -28,9 +28,6 @@ from tests.support.netns.running import (
 from tests.support.netns.shim import Shim, without_iptables
 from tests.support.objects import NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 CLUSTER_IP, POD_IP = "10.96.0.1", "10.0.0.1"
 EVERY_BACKEND = pytest.mark.parametrize("backend", BACKENDS)

@@ -1,16 +1,13 @@
 """Test that the agent works with CAP_NET_ADMIN and CAP_NET_RAW instead of full root privileges."""
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from pyroute2.ipset import IPSet
 
 from tests.support.netns.running import BACKENDS, Host, RunningAgent, iptables
 from tests.support.objects import endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 DAC_READ_SEARCH, NET_ADMIN, NET_RAW = 2, 12, 13
 NEEDED = {NET_ADMIN, NET_RAW}

@@ -1,17 +1,13 @@
 """Test how a running agent reacts to configuration file changes, SIGHUP and SIGUSR1."""
 
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from tests.support.netns.running import Host, RunningAgent
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host, RunningAgent
 
 CLUSTER_IP, POD_IP = "10.96.0.1", "10.0.0.1"
 CHANGED = "configuration changed, exiting for restart"

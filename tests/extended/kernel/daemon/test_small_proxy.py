@@ -7,22 +7,17 @@ nftables/ unless they need that mode.
 import contextlib
 import shutil
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import NFTABLES, add_flows
+from tests.support.netns.running import NFTABLES, Host, add_flows
 from tests.support.objects import port
 from tests.support.objects import service as service_object
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 ONENTH = (sys.executable, "-P", "-m", "agent")
 

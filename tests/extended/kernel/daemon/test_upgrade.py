@@ -4,7 +4,8 @@ import contextlib
 import select
 import socket
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import yaml
@@ -37,10 +38,6 @@ from tests.support.netns.running import (
 from tests.support.objects import FAMILIES, TARGET, endpoint, endpoint_slice, port, service
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 STICKY, DNS, DELETED = "10.97.1.1", "10.97.1.2", "10.97.1.3"
 STICKY_CLIENTS = [f"192.168.0.{number}" for number in range(100, 120)]

@@ -1,14 +1,10 @@
 """Test that the agent's timers don't depend on the wall clock."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.long.faults.clock import WallClockOffset
+from tests.support.netns.running import Host
 from tests.support.objects import endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host
 
 
 def test_flushed_rules_are_repaired_after_the_clock_is_set_back(host: Host, tmp_path: Path) -> None:

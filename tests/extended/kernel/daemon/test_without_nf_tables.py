@@ -5,25 +5,20 @@ failed connections on other endpoints) needs nftables, so it is unavailable.
 """
 
 import dataclasses
+import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import yaml
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.missing_features import without
-from tests.support.netns.running import RunningAgent, iptables
+from tests.support.netns.running import Host, RunningAgent, iptables
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 CLUSTER_IP = "10.96.0.7"
 CAUSE = "this kernel has no nf_tables"

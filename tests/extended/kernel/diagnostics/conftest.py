@@ -1,13 +1,9 @@
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import Testbed
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 from tests.support.netns.node_with_rules import Node
 
 

@@ -5,14 +5,10 @@ import select
 import socket
 import struct
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.netlink import HEADER, NETLINK_NETFILTER, attribute, values
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 QUEUE = 7
 #: Message types and attributes from ``linux/netfilter/nfnetlink_queue.h``.

@@ -1,6 +1,6 @@
 """Test ``explain`` on a node that reaches only some pods through its default route."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -8,9 +8,6 @@ from tests.support.commands import onenth
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import Scene, node_ip
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_a_connection_disproves_a_missing_pod_route(tmp_path: Path) -> None:

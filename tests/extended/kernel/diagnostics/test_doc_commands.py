@@ -5,8 +5,8 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,9 +18,6 @@ from tests.support.netns.running import environment
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.paths import ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Patterns for commands that run until interrupted, mapped to output that shows they are working.
 LONG_RUNNING = {

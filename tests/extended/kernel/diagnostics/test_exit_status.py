@@ -2,7 +2,7 @@
 
 import contextlib
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -10,9 +10,6 @@ from tests.support.commands import onenth
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import TARGET, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BALANCER_IP, DENIED_CLIENT = "203.0.113.1", "198.18.0.9"
 

@@ -4,16 +4,13 @@ import json
 import re
 import socket
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, PORT, Testbed
 from tests.support import objects
 from tests.support.netns.node_with_rules import VIPS, Node
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture(name="node")

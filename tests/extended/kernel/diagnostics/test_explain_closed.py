@@ -1,6 +1,6 @@
 """Test ``onenth explain`` on addresses that are closed although their Service has rules."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -9,9 +9,6 @@ from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 OPEN_IP, DENIED_IP, EXTERNAL_IP = "203.0.113.1", "2001:db8:ba::1", "2001:db8:ee::1"
 

@@ -1,20 +1,16 @@
 """Test ``onenth explain`` on a node managed by a real kube-proxy, whose rules it doesn't read."""
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import Testbed
 from tests.extended.kernel.migration.takeover import NODE_PORT, A, B, put_services
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import serve_api
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.fixture(name="node", params=["nft", "legacy"], scope="module")

@@ -10,19 +10,16 @@ the previous ones. A *finding* is a problem that ``verify`` reports.
 import json
 import signal
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.commands import onenth
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 WEB = "10.96.0.1"
 TABLE = "ip onenth-failover"

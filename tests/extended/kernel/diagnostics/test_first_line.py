@@ -6,7 +6,6 @@ has the endpoints web-a on n2 and web-b on n3.
 
 import datetime as dt
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -14,13 +13,11 @@ from agent.addresses import Family
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.report.status_client import decode, fetch_status
 from tests.support.kubectl_onenth import cases
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import ANY, WEB_IP, WEB_IPV6, Scene, node_ip
 from tests.support.netns.forked import run_onenth
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 FROM_POD = "--from=pod/client"
 WEB = f"{WEB_IP}:80"

@@ -7,7 +7,8 @@ suggested fix makes them work again. A *finding* is a problem that ``verify`` re
 import contextlib
 import json
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -15,10 +16,6 @@ from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.node_with_rules import FLAGS, Node
 from tests.support.netns.running import RunningAgent
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
 
 VIP, NODE_PORT = "10.96.0.1", 30080
 

@@ -5,19 +5,15 @@ port and current slot in an nftables map, the *endpoint map*. Each of these maps
 ``PORTS_PER_MAP`` Service ports.
 """
 
-from typing import TYPE_CHECKING
-
 from agent.addresses import Family
 from agent.diagnostics.readers.nftables import NftablesReader, Table
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.proxy.state.model import Algorithm
 from tests.support.nftables.nftables_cases import replace_ruleset
 from tests.support.nftables.table_updates import TableUpdates
 from tests.support.objects import Object, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def web_objects(algorithm: Algorithm, pods: int = 3) -> tuple[Object, Object]:

@@ -4,15 +4,11 @@ The rules are loaded into the kernel and listed with nft, which often prints the
 how they were written.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.diagnostics.readers.nftables import Table
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.nft.listing import canonical
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.mark.parametrize(

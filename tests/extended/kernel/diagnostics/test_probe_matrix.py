@@ -5,16 +5,14 @@ and the endpoints web-a on n2 and web-b on n3. ``ext`` is a host outside the clu
 switch between the nodes.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
 from tests.support.kubectl_onenth import cases
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import ANY, EXTERNAL, WEB_IP, Scene, ScenePod, node_ip
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 FROM_POD = "svc/web --from=pod/client"
 FROM_OUTSIDE = f"ext {node_ip(1)}:30080"

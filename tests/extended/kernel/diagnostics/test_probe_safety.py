@@ -9,9 +9,10 @@ import socket
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -26,9 +27,6 @@ from tests.support.netns.node_with_rules import VIPS, Node
 from tests.support.netns.running import BACKENDS, NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 EXPLAIN = ("explain", "default/web", "--connect")
 CLIENT = "10.64.0.11"

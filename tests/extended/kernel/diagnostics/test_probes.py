@@ -5,12 +5,13 @@ has a node port, and its only endpoint is web-a on n2. ``ext`` is a host outside
 """
 
 import socket
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
 from tests.extended.kernel.diagnostics.queue_program import QUEUE, queue_program
 from tests.support.kubectl_onenth import cases
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import (
     ANY,
@@ -21,9 +22,6 @@ from tests.support.kubectl_onenth.scene import (
     ScenePod,
     node_ip,
 )
-
-if TYPE_CHECKING:
-    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 PASSES = "connections pass"
 #: The arguments to ``explain`` for each client, and the address that the real client connects to.

@@ -4,7 +4,7 @@ import dataclasses
 import itertools
 import re
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,6 +12,7 @@ from agent.addresses import Family
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import RuleReader, detect_reader
 from agent.diagnostics.render import render_rules
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.top.meter import ConnectionMeter
 from agent.linux.nft.listing import Listing, canonical
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
@@ -22,9 +23,6 @@ from agent.proxy.state.model import Algorithm, DetectLocal, NodeConfig
 from agent.proxy.state.store import DesiredState, Store
 from tests.support.commands import onenth
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 V4 = Family.V4
 HERE, THERE, ELSEWHERE = PODS = "10.64.0.1", "10.64.1.2", "10.64.2.3"

@@ -5,7 +5,8 @@ Of the Service's three endpoints, only two listen. Failover moves the third's TC
 
 import json
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -13,9 +14,6 @@ from tests.support.commands import onenth
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 WEB = "10.96.0.1"
 PORTS = {"tcp": (80, "TCP", 9000), "udp": (53, "UDP", 9000), "one-way": (514, "UDP", 9001)}

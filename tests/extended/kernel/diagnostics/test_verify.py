@@ -9,8 +9,10 @@ import json
 import signal
 import socket
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -33,10 +35,6 @@ from tests.support.netns.running import (
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint_slice, node, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UNAWARE = "tests.support.netns.unaware_agent"
 MODES = [*BACKENDS, NFTABLES]

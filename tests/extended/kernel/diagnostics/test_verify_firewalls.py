@@ -7,21 +7,18 @@
 import contextlib
 import json
 import subprocess
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.node_with_rules import FLAGS
 from tests.support.netns.running import NFTABLES, RunningAgent
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 PODS = ("10.64.0.11", "10.64.0.12")
 OBJECTS = (

@@ -6,20 +6,16 @@ The firewall runs on node n2, which has one of shop/web's two pods. The client i
 import contextlib
 import itertools
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.kubectl_onenth import cases
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import NODES, WEB_IP, Scene, node_ip
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors, Networks
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"

@@ -8,10 +8,9 @@ import select
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.namespaces import Namespace
 
 _DEVICE = "slow0"
 #: From linux/if_tun.h: the ioctl that creates a device, and IFF_TUN | IFF_NO_PI (bare IP packets).

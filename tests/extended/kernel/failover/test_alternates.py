@@ -17,12 +17,13 @@ import contextlib
 import itertools
 import re
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.sets import ALTERNATES, SLOTS
-from tests.support.failover.endpoints import REFUSED, Clients, retransmissions
+from tests.support.failover.endpoints import REFUSED, Clients, Endpoint, retransmissions
 from tests.support.failover.failover_cluster import (
     TABLE,
     FailoverCluster,
@@ -31,12 +32,6 @@ from tests.support.failover.failover_cluster import (
     count_packets,
 )
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.failover.endpoints import Endpoint
 
 _CLIENT_NUMBERS = itertools.count()
 KINDS = ("load-balancer", "node-port")

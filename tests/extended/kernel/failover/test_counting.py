@@ -9,7 +9,8 @@ import itertools
 import math
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import pytest
 
@@ -25,15 +26,17 @@ from tests.support.failover.endpoints import (
     failures,
     send_packets,
 )
-from tests.support.failover.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
+from tests.support.failover.failover_cluster import (
+    TABLE,
+    V4,
+    V6,
+    FailoverCluster,
+    Scenarios,
+    Service,
+)
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from tests.support.failover.failover_cluster import Service
 
 METRIC = "onenth_service_failures_total"
 COUNT = 20

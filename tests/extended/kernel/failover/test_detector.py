@@ -10,11 +10,11 @@ Each remote node is simulated by an IP on the loopback interface. Deleting the I
 
 import errno
 import time
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import NetlinkError
 from agent.failover import rules
 from agent.failover.kernel.detector import DetectorThread
@@ -22,13 +22,10 @@ from agent.failover.kernel.table import read_template
 from agent.linux.netlink import NetlinkSocket
 from agent.proxy.state.ejection import NodeState
 from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync.events import NodesProbed
 from tests.support.destinations import A, PeersHarness, on
 from tests.support.failover.failover_cluster import TABLE
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.sync.events import NodesProbed
 
 RED_NODE_IP = "192.0.2.2"
 

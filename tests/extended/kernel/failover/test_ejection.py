@@ -14,7 +14,8 @@ run concurrently. Timing is covered by tests/unit/failover/test_node_detector.py
 
 import select
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -22,17 +23,20 @@ from agent.diagnostics.testbed.testbed import CLIENT_IPS
 from agent.failover.kernel.prober import KUBELET_PORT
 from agent.failover.packets import ACK, SYN, tcp_segment
 from tests.support import objects
-from tests.support.failover.endpoints import address_family, send_packets
-from tests.support.failover.failover_cluster import TABLE, V4, V6, ZONE, FailoverCluster, Scenarios
+from tests.support.failover.endpoints import Endpoint, address_family, send_packets
+from tests.support.failover.failover_cluster import (
+    TABLE,
+    V4,
+    V6,
+    ZONE,
+    FailoverCluster,
+    OtherNode,
+    Scenarios,
+    Service,
+)
 from tests.support.netns.running import NFTABLES, flows
 from tests.support.objects import TARGET
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.failover.endpoints import Endpoint
-    from tests.support.failover.failover_cluster import OtherNode, Service
 
 FULL = "full"
 scenarios = Scenarios(

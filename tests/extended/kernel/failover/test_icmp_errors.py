@@ -10,28 +10,24 @@ run concurrently.
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.diagnostics.top.failover import refusing_endpoints
+from tests.support.failover.endpoints import Endpoint
 from tests.support.failover.failover_cluster import (
     V4,
     V6,
     FailoverCluster,
     Scenarios,
+    Service,
     count_packets,
 )
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import disable_icmp_rate_limit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.failover.endpoints import Endpoint
-    from tests.support.failover.failover_cluster import Service
 
 #: Round robin sends half of these connections to each of two endpoints.
 COUNT = 4

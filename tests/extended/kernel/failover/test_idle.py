@@ -6,12 +6,13 @@ timer ends that sleep, so any step that follows it is a direct result of the cha
 
 import contextlib
 import queue
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 from unittest.mock import Mock, create_autospec
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import KernelError
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
@@ -22,7 +23,7 @@ from agent.linux.subprocess_runner import SubprocessRunner
 from agent.linux.worker import Worker
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.ejection import NodeState
-from agent.proxy.sync.events import FailoverChecked, NodesProbed
+from agent.proxy.sync.events import DestinationsChanged, FailoverChecked, NodesProbed
 from agent.report.metrics import Metrics
 from tests.support.destinations import A, B, FakeDirectory, IndexedStore, local, on
 from tests.support.failover.endpoints import RESET
@@ -31,12 +32,6 @@ from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import Marker
 from tests.support.objects import NODE
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.sync.events import DestinationsChanged
 
 OWN_IP, RED_IP = "192.0.2.1", "192.0.2.2"
 

@@ -7,21 +7,17 @@ concurrently. ``test_counting.py`` tests the exact numbers.
 import functools
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from tests.support import objects
 from tests.support.failover.endpoints import PENDING, Clients, failures
-from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import NFTABLES
 from tests.support.objects import TARGET
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.failover.failover_cluster import Service
 
 FAMILIES = ({"family": V4}, {"family": V6})
 SERVICE_CIDRS = "10.96.0.0/16", "fd00:96::/32"

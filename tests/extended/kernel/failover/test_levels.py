@@ -5,20 +5,15 @@ affinity. The Services in a scenario share their endpoints, so that each could a
 """
 
 import functools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import pytest
 
-from tests.support.failover.endpoints import PENDING, REFUSED, RESET
-from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios
+from tests.support.failover.endpoints import PENDING, REFUSED, RESET, Endpoint
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from tests.support.failover.endpoints import Endpoint
-    from tests.support.failover.failover_cluster import Service
 
 scenarios = Scenarios(
     {name: functools.partial(FailoverCluster, name, "eject") for name in (NFTABLES, "nft")}

@@ -5,26 +5,21 @@ policies, which failover needs in order to retry an unanswered SYN on another en
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover import rules
 from agent.failover.kernel.table import read_template
 from agent.proxy.state.model import FailoverLevel
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.missing_features import without
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 #: nftables expressions that have no NFT_<NAME> kernel option. Those in the first row are part of
 #: NF_TABLES itself, and those in the second come with NFT_CT.

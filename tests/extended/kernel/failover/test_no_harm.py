@@ -17,27 +17,29 @@ import re
 import socket
 import struct
 import time
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS
 from tests.extended.kernel.failover.slow_link import SlowLink
 from tests.support import programs
-from tests.support.failover.endpoints import REFUSED, REQUEST, address_family, set_sequence
-from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
+from tests.support.failover.endpoints import (
+    REFUSED,
+    REQUEST,
+    Clients,
+    Endpoint,
+    address_family,
+    set_sequence,
+)
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, OtherNode, Service
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import KUBE_PROXY, NFTABLES, RunningAgent
 from tests.support.objects import TARGET
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
-
-    from tests.support.failover.endpoints import Clients, Endpoint
-    from tests.support.failover.failover_cluster import OtherNode, Service
 
 #: The ways an endpoint can behave. REFUSES sends an RST, SILENT drops everything, and DENIED sends
 #: ICMP "port unreachable", like a NetworkPolicy implemented with ``-j REJECT``.

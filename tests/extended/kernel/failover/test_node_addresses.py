@@ -9,7 +9,7 @@ run concurrently.
 """
 
 import functools
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -17,9 +17,6 @@ from tests.support import objects
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, OtherNode, Scenarios
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 scenarios = Scenarios(
     {name: functools.partial(FailoverCluster, name, "eject") for name in (NFTABLES, "nft")}

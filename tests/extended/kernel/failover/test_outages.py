@@ -7,20 +7,15 @@ so each starts its own.
 
 import json
 import resource
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support import objects
 from tests.support.failover.failover_cluster import TABLE, V4, V6, FailoverCluster, OtherNode
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.netns.running import Host
 
 
 @pytest.fixture(name="cluster", params=[NFTABLES, "nft"])

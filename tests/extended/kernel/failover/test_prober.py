@@ -5,20 +5,17 @@ Nothing listens in the tests' network namespace, so every reply comes from the k
 
 import contextlib
 import errno
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
 from scapy.layers.inet import ICMP, IP
 from structlog.testing import capture_logs
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.kernel.prober import Prober
 from agent.failover.node_detector import ProbeResult
 from tests.support.failover.endpoints import send_packets
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def probe_results(namespace: Namespace, rules: str, *ips: str) -> dict[str, ProbeResult]:

@@ -14,7 +14,8 @@ run concurrently. The scenarios count SYNs, and leave latency measurements to ``
 
 import functools
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import pytest
 
@@ -41,9 +42,6 @@ from tests.support.failover.failover_cluster import (
 from tests.support.netns.running import BACKENDS, NFTABLES, flows
 from tests.support.objects import NODE, TARGET
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 #: The wrong acknowledgment number in a nudge, as defined in ``table.nft``.
 NUDGE_ACK_NUMBER = 0x6E756467

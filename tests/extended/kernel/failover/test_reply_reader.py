@@ -1,15 +1,11 @@
 """Tests for reading the endpoints that the failover table has recorded as unresponsive."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.kernel.table import ReplyReader
 from agent.linux.netlink import NetlinkSocket
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(1, 1), (3, 2)])

@@ -1,11 +1,7 @@
 """Test sending raw TCP segments on a link where no neighbor replies to ARP."""
 
-from typing import TYPE_CHECKING
-
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.kernel.resetter import trigger_reset
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 LINK_COMMANDS = """\
 link add near up type veth peer name far

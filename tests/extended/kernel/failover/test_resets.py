@@ -8,7 +8,7 @@ expects a connection to survive also has a connection that must be reset, and wa
 import contextlib
 import socket
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -18,17 +18,18 @@ from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.rules import RESET_TRIGGER_SEQUENCE
 from agent.linux import conntrack
 from agent.linux.netlink import NetlinkSocket
-from tests.support.failover.endpoints import PENDING, RESET, retransmissions, send_packets
-from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios, add_ece_flag
+from tests.support.failover.endpoints import PENDING, RESET, Endpoint, retransmissions, send_packets
+from tests.support.failover.failover_cluster import (
+    V4,
+    V6,
+    FailoverCluster,
+    Scenarios,
+    Service,
+    add_ece_flag,
+)
 from tests.support.netns.running import NFTABLES
 from tests.support.objects import TARGET
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.failover.endpoints import Endpoint
-    from tests.support.failover.failover_cluster import Service
 
 RESET_EVENT = "reset connections to dead endpoint"
 PATHS = ("pod cluster-ip", "host cluster-ip", "external node-port")

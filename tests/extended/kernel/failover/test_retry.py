@@ -15,7 +15,7 @@ run concurrently.
 import contextlib
 import functools
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 import pytest
 from scapy.layers.inet import IP, TCP
@@ -44,10 +44,6 @@ from tests.support.failover.failover_cluster import (
 from tests.support.netns.running import BACKENDS, NFTABLES, flows, iptables
 from tests.support.objects import TARGET
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 scenarios = Scenarios(
     {name: functools.partial(FailoverCluster, name, "retry") for name in (NFTABLES, *BACKENDS)}

@@ -13,19 +13,22 @@ import re
 import shutil
 import signal
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 import yaml
 from scapy.layers.inet import IP, TCP
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
 from agent.diagnostics.top.failover import refusing_endpoints
 from agent.failover import elements, rules, sets
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
+from agent.failover.sets import Element
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.state.model import FailoverLevel
@@ -33,16 +36,8 @@ from tests.support import objects, programs
 from tests.support.failover.endpoints import REFUSED, failures, retransmissions, send_packets
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, count_packets
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.running import NFTABLES, flows, iptables
+from tests.support.netns.running import NFTABLES, Host, flows, iptables
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.failover.sets import Element
-    from tests.support.netns.running import Host
 
 TABLE = "ip onenth-failover"
 WEB = (objects.service("web", "10.96.0.1"), objects.endpoint_slice("web", "10.1.0.1", "10.1.0.2"))

@@ -3,19 +3,15 @@
 The cleaner deletes the conntrack entries of SYNs that the removed endpoint hasn't answered.
 """
 
-from typing import TYPE_CHECKING
+import pytest
 
+from agent.addresses import Family
 from agent.failover.kernel.table import fast_open_connections
 from agent.linux import conntrack
 from agent.proxy.conntrack.cleaner import UnansweredCleaner
 from tests.support.destinations import IndexedStore
 from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
-
-if TYPE_CHECKING:
-    import pytest
-
-    from agent.addresses import Family
 
 
 def test_connection_established_during_the_cleanup_survives(

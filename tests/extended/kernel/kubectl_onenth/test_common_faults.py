@@ -6,21 +6,15 @@ connections, and then checks the plugin's diagnosis.
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support import programs
-from tests.support.kubectl_onenth.cases import BLIND, FURTHER
+from tests.support.kubectl_onenth.cases import BLIND, FURTHER, Case
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import Scene, ScenePod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.kubectl_onenth.cases import Case
-
 
 CASES = [*BLIND, *FURTHER]
 #: Matches the opening words of each fix that the plugin can suggest.

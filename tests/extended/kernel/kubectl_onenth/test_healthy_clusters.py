@@ -5,7 +5,8 @@ every node, and real connections prove that the Service shop/web works.
 """
 
 import json
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -13,9 +14,6 @@ from tests.support.kubectl_onenth import cases
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import EXTERNAL, NODES, Scene, node_ip, web_pod
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 COMMANDS = (
     "explain svc/web --connect",

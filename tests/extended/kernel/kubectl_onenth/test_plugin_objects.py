@@ -4,7 +4,7 @@ The nodes don't read the objects, so the plugin makes the comparison. These test
 whose rules reveal the least about a Service.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -12,9 +12,6 @@ from tests.support.kubectl_onenth.cases import firewall, load_balancer, node_por
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import WEB_IP, Scene, node_ip
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: With the longest possible namespace and name, the rules have no room for the port's name.
 LONG_NAMESPACE, LONG_NAME = "n" * 63, "s" * 63

@@ -9,24 +9,20 @@ import dataclasses
 import itertools
 import socket
 from collections import Counter
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
 from agent.linux import conntrack
+from agent.linux.conntrack import ConntrackEntry
 from agent.linux.sysctl import read_int
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import add_flows, flows
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.linux.conntrack import ConntrackEntry
 
 SERVICES = {Family.V4: "10.96.0.10", Family.V6: "fd00:10:96::10"}
 

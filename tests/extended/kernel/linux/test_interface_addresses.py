@@ -1,13 +1,9 @@
 """Tests for reading the IP addresses of a node from the kernel."""
 
-from typing import TYPE_CHECKING
-
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.kernel.local_ips import LocalIPs
 from agent.linux.interface_addresses import list_addresses
 from agent.proxy.kernel_facts import FactsReader
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_addresses_of_all_interfaces_are_listed(namespace: Namespace) -> None:

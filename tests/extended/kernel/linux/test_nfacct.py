@@ -4,15 +4,12 @@ import os
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux import nfacct
 from agent.proxy.iptables.kernel.backend_choice import Backend
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 NAME = "ct_state_invalid_dropped_pkts"
 CREATE_COUNTER_SCRIPT = """

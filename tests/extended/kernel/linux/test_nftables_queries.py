@@ -1,14 +1,10 @@
 """Tests for looking up nftables tables and reading named counters over netlink."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.nftables_netlink import active_table_handle, read_counter, set_keys
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_only_an_active_table_of_the_family_has_a_handle(namespace: Namespace) -> None:

@@ -1,18 +1,14 @@
 """Tests for reading and writing nftables set elements over netlink, cross-checked with ``nft``."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import NetlinkError
 from agent.linux.netlink import FAMILIES, NetlinkSocket
 from agent.linux.nftables_sets import NftSet, Request, SetKey, transactions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def commit(channel: NetlinkSocket, family: Family, table: str, requests: Iterable[Request]) -> None:

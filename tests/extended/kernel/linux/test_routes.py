@@ -1,13 +1,9 @@
 """Tests for route lookups against a real kernel's routing table."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.routes import egress_interfaces, is_source_accepted, source_ip_for
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.fixture(name="node")

@@ -3,14 +3,11 @@
 import dataclasses
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.sysctl import TCP_BE_LIBERAL, ensure, read_int
 from agent.proxy.conntrack.settings import apply_conntrack
 from tests.support.conntrack_settings import NO_CONNTRACK_SETTINGS
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_sysctl_is_written_only_in_the_current_namespace(namespace: Namespace) -> None:

@@ -8,8 +8,8 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,9 +19,6 @@ from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbe
 from tests.support.netns.requirements import has_protocol
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
 HOLDER_SCRIPT = """

@@ -1,16 +1,13 @@
 """Generate random Services, for comparing onenth's rules with kube-proxy's."""
 
-from typing import TYPE_CHECKING, Any
+import random
+from collections.abc import Sequence
+from typing import Any
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import Pair
 from tests.support import objects as builders
 from tests.support.objects import NODE, OTHER_NODE
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Sequence
-
-    from agent.diagnostics.testbed.testbed import Pair
 
 SERVICES = 8
 #: Prefixes for cluster IPs, load balancer IPs and external IPs. No interface has these addresses.

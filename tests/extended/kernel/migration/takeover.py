@@ -1,17 +1,11 @@
 """Helpers for tests in which onenth replaces kube-proxy on a node and cleans up after it."""
 
-from typing import TYPE_CHECKING
-
 from pyroute2 import IPRoute, IPSet
 
 from agent.diagnostics.testbed.testbed import NODE_IPS, REMOTE_NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.fakes.apiserver import FakeAPIServer
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from tests.support.fakes.apiserver import FakeAPIServer
-
 
 A, B, LOCAL, UDP = "10.97.0.1", "fd00:97::1", "10.97.0.2", "10.97.0.3"
 

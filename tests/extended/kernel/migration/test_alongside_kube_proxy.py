@@ -4,7 +4,7 @@ import concurrent.futures
 import contextlib
 import sys
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -13,14 +13,9 @@ from agent.migration.kube_proxy_wait import wait_for_kube_proxy_to_leave
 from agent.proxy.config.click_options import default_config
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import HOST_IPS, NFTABLES
+from tests.support.netns.running import HOST_IPS, NFTABLES, Host
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import DEADLINE, stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import Host
 
 WAITING = "kube-proxy is running, waiting for it to stop"
 #: Keeps an agent's ports apart from those of the other proxy, so that it can become ready.

@@ -2,21 +2,17 @@
 
 import signal
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.long.faults.tools import Tools
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import restore
 from tests.support.netns.running import BACKENDS, NFTABLES, Host, Tables, iptables, tables
 from tests.support.objects import FAMILIES, endpoint, endpoint_slice, port, service
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 #: Rules that cleanup must keep: the kubelet's, and other programs' (some resembling onenth's).
 KUBELET_FILTER = (

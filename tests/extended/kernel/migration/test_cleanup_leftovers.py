@@ -3,19 +3,15 @@
 import re
 import socket
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.long.faults.tools import Tools
 from tests.support.commands import onenth
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 NFTABLES = (KUBE_PROXY_DUMPS / "nftables-1.34.txt").read_text()
 IPTABLES = (KUBE_PROXY_DUMPS / "iptables-1.29.txt").read_text()

@@ -1,17 +1,13 @@
 """Test ``clean``, the function behind ``onenth cleanup``, against both iptables backends."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.cleanup import clean
 from agent.proxy.iptables.kernel.backend_choice import Backend, installed
 from agent.proxy.iptables.kernel.iptables import Iptables
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 #: Rules that onenth or kube-proxy would leave behind for a NodePort Service with one endpoint,
 #: plus two chains that aren't the proxy's: OTHERS and KUBE-IPTABLES-HINT.

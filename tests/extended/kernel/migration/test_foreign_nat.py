@@ -3,19 +3,14 @@
 This must hold in both of onenth's proxy modes, iptables and nftables.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.failover.endpoints import failures
 from tests.support.failover.failover_cluster import FailoverCluster
-from tests.support.netns.running import BACKENDS, NFTABLES, iptables
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, iptables
 from tests.support.objects import endpoint_slice, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import Host
 
 
 @pytest.fixture(

@@ -8,7 +8,8 @@ import http.client
 import json
 import re
 import socket
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import pytest
 
@@ -17,9 +18,6 @@ from tests.support import objects
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, Host
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 HEALTH = 10256
 METRICS = 10249

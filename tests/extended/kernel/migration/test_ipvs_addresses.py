@@ -7,11 +7,13 @@ the interface themselves, so they don't need IPVS in the kernel.
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from pyroute2 import IPSet
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from agent.linux.interface_addresses import has_interface
 from agent.migration.ipvs_addresses import prefer_node_address, reasons_to_keep
@@ -22,12 +24,6 @@ from tests.support.netns.other_programs import restore
 from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, iptables, serve_api
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 CLUSTER_IPS = ("10.96.0.10", "fd00:96::10")
 #: These IPs are in the subnets that the client and the node share.

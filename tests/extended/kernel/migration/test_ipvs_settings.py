@@ -7,22 +7,17 @@ IPVS scheduler to one of its own load balancing algorithms.
 import json
 import socket
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.sysctl import ROUTE_LOCALNET, read_int
 from agent.proxy.config.config_file import KUBE_PROXY
-from tests.support.netns.running import HOST_IPS
+from tests.support.netns.running import HOST_IPS, Host
 from tests.support.netns.shim import without_programs
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 LIMITATIONS_EVENT = "ipvs mode replacement has limitations"
 #: An IP that is assigned to the node but isn't listed in its Node object.

@@ -1,14 +1,10 @@
 """Check that an unprivileged process can't pose as kube-proxy."""
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.migration.kube_proxy_process import MetricsServer, kube_proxy_is_running
 from tests.support.netns.users import NOBODY, listen_on_metrics_port
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.mark.parametrize("user", [0, NOBODY])

@@ -5,29 +5,24 @@ tests create them by hand instead of running kube-proxy.
 """
 
 import json
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from pyroute2 import IPRoute, IPSet
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.extended.kernel.migration.takeover import sets_and_interfaces
 from tests.support import objects as builders
+from tests.support.fakes.apiserver import FakeAPIServer
 from tests.support.netns.connections import no_connection_fails
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, RunningAgent, iptables, serve_api
+from tests.support.netns.running import BACKENDS, Host, RunningAgent, iptables, serve_api
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.fakes.apiserver import FakeAPIServer
-    from tests.support.netns.running import Host
 
 CLUSTER_IP, NODE_PORT = "10.96.0.10", 30080
 TARGETS = ((CLUSTER_IP, 80), (NODE_IPS[0], NODE_PORT))

@@ -11,24 +11,20 @@ import json
 import os
 import random
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.proxy.cluster.objects import LABEL_HEADLESS, LABEL_SERVICE_NAME, LABEL_ZONE
 from tests.extended.kernel.migration import random_state
 from tests.support import objects
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, Host, RunningAgent, Tables
 from tests.support.netns.small_cluster import Marker
-from tests.support.parity_cases import diff, golden_file, load_cases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.parity_cases import Case
+from tests.support.parity_cases import Case, diff, golden_file, load_cases
 
 State = list[objects.Object]
 

@@ -5,23 +5,19 @@ keeps an empty chain there, called the *marker*.
 """
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.nftables.installed_rules import NftablesRules
 from agent.proxy.iptables.kernel.backend_choice import choose
 from agent.proxy.iptables.syntax.save_parser import parse_save
 from agent.proxy.state.model import Proxy
 from tests.support.commands import onenth as invoke
-from tests.support.netns.running import NFTABLES
+from tests.support.netns.running import NFTABLES, Host
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 KUBE_PROXY = "table ip kube-proxy { chain services { }; }\n"
 CALICO = "table ip calico { chain filter-FORWARD { }; }\n"

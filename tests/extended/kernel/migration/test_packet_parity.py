@@ -3,17 +3,13 @@
 This confirms that the behavior which those tests expect of onenth is kube-proxy's.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from tests.kernel.proxy import test_services, test_traffic_policies  # noqa: TID251 (reuses the tests)
 from tests.support.netns.running import KUBE_PROXY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.netns.small_cluster import SmallCluster
+from tests.support.netns.small_cluster import SmallCluster
 
 
 @pytest.mark.parametrize(

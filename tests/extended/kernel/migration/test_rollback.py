@@ -5,7 +5,8 @@ The command waits until kube-proxy has taken over the node, and only then remove
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -13,15 +14,10 @@ from agent.migration.rollback import wait_for_kube_proxy
 from tests.long.faults.tools import Tools
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import HOST_IPS, NFTABLES, add_flows, flows, iptables, tables
+from tests.support.netns.running import HOST_IPS, NFTABLES, Host, add_flows, flows, iptables, tables
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import Host
 
 CLEANUP = ("cleanup", "--keep-kube-proxy")
 DNS, NODE_PORT = "10.97.0.53", 30053

@@ -11,23 +11,20 @@ import contextlib
 import os
 import stat
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.sysctl import ROOT
 from tests.support import programs
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import Host
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-
-    Sysctls = dict[str, str]
-    Compare = Callable[..., tuple[Sysctls, Sysctls]]
+Sysctls = dict[str, str]
+Compare = Callable[..., tuple[Sysctls, Sysctls]]
 
 UDP_TIMEOUT = "net/netfilter/nf_conntrack_udp_timeout"
 CORES = os.sysconf("SC_NPROCESSORS_ONLN")

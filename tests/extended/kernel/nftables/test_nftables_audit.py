@@ -3,12 +3,13 @@
 import contextlib
 import re
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 from unittest import mock
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import ReadError
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
@@ -19,16 +20,11 @@ from agent.nftables.sync.audit import find_drift
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.model import Algorithm
+from agent.proxy.sync.drift import Drift
 from tests.support.nftables.nftables_cases import compile_case
 from tests.support.nftables.table_updates import TableUpdates
 from tests.support.objects import endpoint_slice, service
 from tests.support.parity_cases import golden_file, load_cases
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.sync.drift import Drift
 
 #: The kube-proxy parity tests have many recorded cluster states. Use only every Nth one here.
 CASE_STRIDE = 20

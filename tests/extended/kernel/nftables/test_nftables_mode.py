@@ -7,7 +7,7 @@ backends ``"nft"`` and ``"legacy"`` select iptables mode, with iptables-nft or i
 import contextlib
 import json
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -16,14 +16,9 @@ from tests.support import objects
 from tests.support.fakes.apiserver import Fault
 from tests.support.netns.connections import no_connection_fails
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.running import NFTABLES, RunningAgent, serve_api, tables
+from tests.support.netns.running import NFTABLES, Host, RunningAgent, serve_api, tables
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host
 
 WEB, NODE_PORT = "10.97.5.1", 31510
 POD_IP = "10.64.0.99"

@@ -13,11 +13,13 @@ import ipaddress
 import math
 import re
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.nftables.rules.chains import AFFINITY_OVERFLOWS
 from tests.support.netns.first_packets import DROPPED, REJECTED, Outcome, Packet, Router
 from tests.support.nftables.nftables_cases import (
@@ -27,17 +29,12 @@ from tests.support.nftables.nftables_cases import (
     replace_ruleset,
 )
 from tests.support.parity_cases import (
+    Case,
     golden_file,
     load_cases,
     parts_to_test,
     sample_for_inspection,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.parity_cases import Case
 
 #: The recorded states are split across this many tests.
 PARTS = 15

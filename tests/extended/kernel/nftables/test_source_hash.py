@@ -5,11 +5,11 @@ Each endpoint gets a rule with its own hash seed. Of n rules, rule i (counting f
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.nftables.rules.table_content import DesiredTable
 from agent.proxy.state.algorithms import AlgorithmPolicy
 from agent.proxy.state.model import Algorithm, NodeConfig
@@ -17,9 +17,6 @@ from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.netns.first_packets import Packet, Router
 from tests.support.nftables.nftables_cases import replace_ruleset
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 CLIENTS = [f"10.0.{n >> 8}.{n & 255}" for n in range(3000)]
 

@@ -10,16 +10,13 @@ import ipaddress
 import itertools
 import json
 import zlib
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from tests.support import objects
 from tests.support.netns.running import HOST_IPS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.objects import Object
-    from tests.support.real_api_server import RealApiServer
+from tests.support.objects import Object
+from tests.support.real_api_server import RealApiServer
 
 TENANT = "tenant"
 #: The location of a field as dictionary keys and list indexes: ``("spec", "ports", 0, "name")``.

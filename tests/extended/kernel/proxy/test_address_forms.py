@@ -5,17 +5,14 @@ onenth reads the rules back, it must not mistake this for *drift* (a change by a
 """
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.support.commands import onenth
-from tests.support.netns.running import NFTABLES, flows, iptables
+from tests.support.netns.running import NFTABLES, Host, flows, iptables
 from tests.support.objects import endpoint, endpoint_slice, node, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host
 
 pytestmark = pytest.mark.parametrize("backend", ["legacy", NFTABLES])
 

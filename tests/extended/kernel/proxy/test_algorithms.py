@@ -9,22 +9,18 @@ import collections
 import contextlib
 import functools
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import CLIENT_IPS
-from tests.support.failover.endpoints import PENDING
+from tests.support.failover.endpoints import PENDING, Endpoint
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import Marker
 from tests.support.objects import NODE
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from tests.support.failover.endpoints import Endpoint
 
 ROUND_ROBIN = "round-robin"
 SOURCE_HASH = "source-hash"

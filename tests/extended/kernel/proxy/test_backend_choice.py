@@ -5,18 +5,14 @@ KUBE-KUBELET-CANARY. onenth follows the hint, and refuses to start if the other 
 rules.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import OtherBackendError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, BackendChoice
 from tests.support.netns.running import legacy_tables
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 COMMANDS = pytest.mark.parametrize("command", ["iptables", "ip6tables"])
 

@@ -7,16 +7,13 @@ them. They come first there, before other tests load modules that depend on conn
 import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from agent.linux.sysctl import read_int
 from tests.support.netns.pod_sandbox import pod_prefix
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 pytestmark = pytest.mark.skipif(not os.environ.get("DISPOSABLE_KERNEL"), reason="needs make vm")
 

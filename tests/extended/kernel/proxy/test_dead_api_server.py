@@ -6,21 +6,17 @@ receiving packets, while new connections reach another server.
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.proxy.cluster.api_errors import UnreachableError
 from agent.proxy.cluster.client import Client, make_client
 from agent.proxy.cluster.objects import Kind
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 PORT = 6443
 TLS = ROOT / "tests/data/tls"

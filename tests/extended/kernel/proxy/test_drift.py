@@ -3,20 +3,23 @@
 Each test runs one agent through several changes, but too few for its repairs to back off much.
 """
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, NFTABLES, nftables_objects, without_history
+from tests.support.netns.running import (
+    BACKENDS,
+    NFTABLES,
+    Host,
+    RunningAgent,
+    Tables,
+    nftables_objects,
+    without_history,
+)
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host, RunningAgent, Tables
 
 WEB_CHAIN = "KUBE-SVC-LOLE4ISW44XBNF3G"  # default/web, TCP
 MARK_MASQ = "-j MARK --or-mark"

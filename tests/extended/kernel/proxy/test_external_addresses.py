@@ -2,7 +2,8 @@
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -20,14 +21,9 @@ from tests.support.commands import onenth
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.running import LOCALHOST_NODE_PORTS, NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
-from tests.support.objects import FAMILIES, NODE, endpoint, endpoint_slice, port, service
+from tests.support.objects import FAMILIES, NODE, Object, endpoint, endpoint_slice, port, service
 from tests.support.objects import node as node_object
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.objects import Object
 
 BALANCER_IPS = ("203.0.113.1", "2001:db8:ba::1")
 CLIENT_RANGE = f"{CLIENT_IPS[0]}/32"

@@ -5,22 +5,17 @@ same tables.
 """
 
 import functools
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import REPAIRED, restore
-from tests.support.netns.running import RunningAgent, serve_api
+from tests.support.netns.running import Host, RunningAgent, serve_api
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 CLUSTER_IP = "10.96.0.10"
 #: The native nft form of ``-o eth9 -j MASQUERADE``, as written by ``iptables-restore-translate``.

@@ -4,7 +4,7 @@
 """
 
 import itertools
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from tests.long.isolation.generator import Shape, objects, random_shape
 from tests.long.isolation.trial import new_trial
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: Enough ports to select the tree layout, and addresses that would make it deep.
 DEEP_TREE = Shape(ports=201, balancer_ips=9, source_ranges=1, numbering="spread", endpoints=1)

@@ -11,7 +11,8 @@ import json
 import os
 import random
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -23,15 +24,9 @@ from tests.extended.kernel.proxy.extreme_objects import TENANT, Extreme, ordinar
 from tests.support import programs
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import HOST_IPS, NFTABLES, RunningAgent
-from tests.support.objects import FAMILIES, NODE, endpoint_slice, service
+from tests.support.objects import FAMILIES, NODE, Object, endpoint_slice, service
 from tests.support.real_api_server import PORT, RealApiServer, collection_of, path_of
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.objects import Object
 
 #: The extremes are split into this many batches. Only the first runs by default.
 BATCHES = 60

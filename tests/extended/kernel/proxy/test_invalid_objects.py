@@ -2,20 +2,16 @@
 
 import copy
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.limits import MAX_PORTS
 from tests.support.fakes.poison import HONEST, QUIET, REJECTED, field_values, fields, poisoned
-from tests.support.netns.running import BACKENDS
+from tests.support.netns.running import BACKENDS, Host, RunningAgent, Tables
 from tests.support.objects import endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import Host, RunningAgent, Tables
 
 VALID_SERVICES = 50
 API_VERSIONS = {Kind.SERVICE: "v1", Kind.SLICE: "discovery.k8s.io/v1"}

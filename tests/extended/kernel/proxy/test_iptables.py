@@ -3,13 +3,14 @@
 import fcntl
 import os
 import threading
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import (
     HostError,
     ReadError,
@@ -19,18 +20,13 @@ from agent.errors import (
 )
 from agent.linux.netlink import NetlinkSocket
 from agent.linux.ruleset import RulesetPoller
+from agent.linux.subprocess_runner import ToolResult
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables, probe
 from agent.proxy.iptables.kernel.save_by_chain import UNREADABLE
 from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
 from tests.support.netns.other_programs import InterferingRunner, restore
 from tests.support.netns.running import NamespaceRunner, installed_tool
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.linux.subprocess_runner import ToolResult
 
 LOCALHOST = {Family.V4: "127.0.0.1/32", Family.V6: "::1/128"}
 

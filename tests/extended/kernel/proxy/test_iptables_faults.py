@@ -7,7 +7,7 @@ pattern. An *audit* is the agent's periodic check that the kernel still has the 
 
 import fcntl
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -17,10 +17,6 @@ from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, Host, Ru
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 CLUSTER_IP_A, CLUSTER_IP_B, POD = "10.96.0.1", "10.96.0.2", "10.0.0.1"
 EVERY_BACKEND = pytest.mark.parametrize("backend", BACKENDS)

@@ -7,11 +7,12 @@ derived from hashes of fixed inputs, so these tests are deterministic.
 
 import socket
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.iptables.kernel.backend_choice import Backend, installed
 from agent.proxy.iptables.kernel.iptables import Iptables
@@ -22,11 +23,6 @@ from agent.proxy.state.model import Algorithm, NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.netns.running import BACKENDS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 IPS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 WRITES = 30

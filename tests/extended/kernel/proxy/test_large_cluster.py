@@ -6,7 +6,7 @@ full sync into several transactions.
 
 import signal
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -14,9 +14,6 @@ from tests.support.netns.running import BACKENDS, Host, Tables
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint_slice, generated_cluster, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SERVICES, ENDPOINTS = 800, 5
 

@@ -1,25 +1,20 @@
 """Tests for listing iptables-legacy chains with python-iptables, and for its fallback."""
 
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 import structlog
 
 from agent.addresses import Family
-from agent.linux.subprocess_runner import SubprocessRunner
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 from agent.proxy.iptables.installed_rules import IptablesRules
 from agent.proxy.iptables.kernel import legacy_chains
 from agent.proxy.iptables.kernel.backend_choice import Backend, installed
 from agent.proxy.state.model import Proxy
 from tests.support.netns.running import legacy_tables
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.linux.subprocess_runner import ToolResult
 
 NAT_CHAINS = {"PREROUTING", "INPUT", "OUTPUT", "POSTROUTING"}
 

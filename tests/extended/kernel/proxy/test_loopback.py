@@ -5,10 +5,11 @@ listens on loopback (CVE-2020-8558). Both the agent and the ``onenth init`` comm
 """
 
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.netns.running import (
     BACKENDS,
     LOCALHOST_NODE_PORTS,
@@ -19,11 +20,6 @@ from tests.support.netns.running import (
 )
 from tests.support.netns.shim import Shim
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 ROUTE_LOCALNET = "net/ipv4/conf/all/route_localnet"
 

@@ -2,26 +2,21 @@
 
 import select
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbed
 from agent.linux.sysctl import ROUTE_LOCALNET, read_int
 from tests.extended.kernel.proxy.loopback import route_client_loopback_to_node
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, serve_api
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, RunningAgent, serve_api
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.diagnostics.testbed.testbed import Testbed
-    from tests.support.netns.running import Host
 
 MODES = [*BACKENDS, NFTABLES]
 FORGED = ("127.0.0.2", 4000)

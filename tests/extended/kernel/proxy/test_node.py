@@ -6,7 +6,7 @@ neighboring hosts (CVE-2020-8558). The agent adds a firewall rule to block those
 
 import dataclasses
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -28,9 +28,6 @@ from tests.support.netns.running import (
 )
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CLUSTER_IP, POD_IP, NODE_PORT = "10.96.0.1", "10.0.0.1", 30001
 ROUTE_LOCALNET = "/proc/sys/net/ipv4/conf/all/route_localnet"

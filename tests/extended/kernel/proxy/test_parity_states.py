@@ -4,11 +4,12 @@ A case is a cluster state (Services, EndpointSlices and node configuration) with
 which are either handwritten or recorded from a real kube-proxy.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
 
 import pytest
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import NetlinkError
 from agent.linux import nfacct
 from agent.proxy.iptables.kernel.backend_choice import Backend
@@ -21,18 +22,13 @@ from tests.support.fakes.dumps import desired_tables
 from tests.support.netns.running import NamespaceRunner, installed_tool, tables
 from tests.support.parity_cases import (
     UNORDERED,
+    Case,
     build,
     golden_file,
     load_cases,
     parts_to_test,
     without_additions,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.parity_cases import Case
 
 #: Prepended to each iptables-restore input to remove the previous case's rules and chains.
 WIPE = "".join(f"*{table}\n-F\n-X\nCOMMIT\n" for table in ("filter", "nat", "mangle"))

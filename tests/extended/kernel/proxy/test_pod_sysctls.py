@@ -1,20 +1,15 @@
 """Test how the agent sets sysctls from an unprivileged container."""
 
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from agent.linux.sysctl import ROUTE_LOCALNET, read_int
 from tests.support.netns.pod_sandbox import pod_prefix
-from tests.support.netns.running import LOCALHOST_NODE_PORTS, NFTABLES, nftables_objects
+from tests.support.netns.running import LOCALHOST_NODE_PORTS, NFTABLES, Host, nftables_objects
 from tests.support.netns.shim import Shim
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host
 
 ESTABLISHED = "net/netfilter/nf_conntrack_tcp_timeout_established"
 LOCALHOST = (LOCALHOST_NODE_PORTS, "--nodeport-addresses=primary,localhost")

@@ -4,16 +4,12 @@ To make the kernel reject rules, the tests delete an nfacct counter that node po
 """
 
 import math
-from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS
+from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, Host
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host
 
 COUNTER = "localhost_nps_accepted_pkts"
 HEALTHY_SERVICES = 60

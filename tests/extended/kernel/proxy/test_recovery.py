@@ -1,18 +1,14 @@
 """Test that rules which iptables can't print, and settings that it rejects, cause no outage."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, NFTABLES, without_history
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, RunningAgent, without_history
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host, RunningAgent
 
 #: The agent's iptables lacks this match, as it would lack one from xtables-addons, such as geoip.
 UNKNOWN_MATCH = "-m length --length 1 -j RETURN"

@@ -1,16 +1,13 @@
 """Test SCTP Services with raw packets, which doesn't require SCTP sockets."""
 
 import socket
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support import objects
 from tests.support.netns import raw
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import TARGET, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from tests.support.netns.small_cluster import SmallCluster
 
 CLUSTER_IPS = ("10.96.2.9", "fd00:96::2:9")
 BRIDGE_IPS = ("10.64.0.1", "fd00:10:64::1")

@@ -7,22 +7,17 @@ import re
 import shutil
 import socket
 import ssl
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support import objects
 from tests.support.fakes.apiserver import Fault
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.running import HOST_IPS, serve_api
+from tests.support.netns.running import HOST_IPS, Host, RunningAgent, serve_api
 from tests.support.objects import NODE, endpoint, endpoint_slice, service
 from tests.support.paths import ROOT
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Host, RunningAgent
 
 PROXY_NAME = "service.kubernetes.io/service-proxy-name"
 HEADLESS = "service.kubernetes.io/headless"

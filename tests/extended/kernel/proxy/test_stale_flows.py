@@ -10,22 +10,18 @@ therefore stays on its old endpoint until the agent deletes the flow's conntrack
 import contextlib
 import functools
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import LoadClient
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.running import BACKENDS, add_flows, flows
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import TARGET, endpoint, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.diagnostics.testbed.namespaces import LoadClient
-    from tests.support.netns.small_cluster import SmallCluster
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=objects.FAMILIES)
 DELETED_ENTRIES_METRIC = "kubeproxy_conntrack_reconciler_deleted_entries_total"

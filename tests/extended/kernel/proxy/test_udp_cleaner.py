@@ -1,11 +1,12 @@
 """Test which UDP flows count as stale, with real conntrack entries but without an agent."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import KernelError
 from agent.linux import conntrack
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
@@ -14,9 +15,6 @@ from agent.proxy.sync.events import NodeConfigChanged
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
 from tests.support.netns.running import add_flows, flows
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 Address = tuple[str, int]
 #: Where a flow was sent, and where it leads. Without DNAT, the two are equal.

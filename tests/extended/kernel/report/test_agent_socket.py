@@ -2,17 +2,14 @@
 
 import contextlib
 import socket
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.cli.status import agent_url
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.report.agent_socket import agent_is_running, announce
 from agent.report.http.local_http import LocalHttpError
 from tests.support.netns.users import NOBODY, as_user, listen_on_metrics_port
-
-if TYPE_CHECKING:
-    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.mark.parametrize("user", [0, NOBODY])

@@ -2,18 +2,13 @@
 
 import json
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.support import objects
-from tests.support.netns.running import HOST_IPS, Host, fetch
+from tests.support.netns.running import HOST_IPS, Host, Reply, fetch
 from tests.support.netns.shim import Shim
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.netns.running import Reply
 
 CLUSTER_IP, POD, REMOTE = "10.96.0.1", "10.0.0.1", "10.0.1.1"
 HEALTH_PORT = 32001

@@ -4,8 +4,9 @@ The problems lie outside the Service rules: sysctls, missing routes, kernel limi
 """
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -13,13 +14,8 @@ from agent.diagnostics.testbed.testbed import CLIENT_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.node_with_rules import FLAGS, VIPS, Node
-from tests.support.netns.running import HOST_IPS, NFTABLES, RunningAgent
+from tests.support.netns.running import HOST_IPS, NFTABLES, Host, RunningAgent
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.netns.running import Host
 
 MISSING_FAMILY = "clusterCIDR lacks an IP family that Services use"
 

@@ -1,18 +1,14 @@
 """Test who can read the agent's status, with each kind of metrics address."""
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from tests.support.commands import onenth
-from tests.support.netns.running import HOST_IPS, fetch
+from tests.support.netns.running import HOST_IPS, Host, fetch
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import NODE, endpoint, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from tests.support.netns.running import Host
 
 SPECIFIC = (f"{HOST_IPS[0]}:10249", f"[{HOST_IPS[1]}]:10249")
 WILDCARDS = ("0.0.0.0:10249", "[::]:10249")

@@ -1,20 +1,16 @@
 """Test the agent's /statusz web page and its connection counts, on a node with real traffic."""
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from playwright.sync_api import expect
 
 from tests.support.netns.connections import call
 from tests.support.netns.running import fetch
+from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.report import chromium
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.netns.small_cluster import SmallCluster
 
 PAGE = "http://127.0.0.1:10249/statusz"
 VIP = "10.96.3.1"

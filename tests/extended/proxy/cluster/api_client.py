@@ -3,7 +3,8 @@
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from agent.proxy.cluster.api_source import WatchSettings
 from agent.proxy.cluster.objects import REQUIRED_KINDS, Key, Kind, Object, key_of
@@ -18,10 +19,6 @@ from agent.proxy.cluster.source import (
     WatchObserver,
 )
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 #: Much shorter timeouts and backoff than in production, to keep the tests fast.
 FAST = WatchSettings(

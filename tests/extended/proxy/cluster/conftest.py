@@ -1,6 +1,8 @@
 """Fixtures for testing the agent's Kubernetes client against a fake API server."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 import structlog.testing
@@ -11,10 +13,6 @@ from tests.extended.proxy.cluster.api_client import FAST, MaxDelayRandom, Record
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.objects import named_node
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 _TLS = ROOT / "tests/data/tls"
 

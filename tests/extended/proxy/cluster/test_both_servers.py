@@ -8,7 +8,9 @@ import contextlib
 import itertools
 import json
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -29,11 +31,7 @@ from tests.support.objects import named_node, node, service
 from tests.support.real_api_server import PORT, RealApiServer
 from tests.support.wait import DEADLINE, until
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    Start = Callable[..., Sink]
+Start = Callable[..., Sink]
 
 
 TIMEOUTS = (DEADLINE, DEADLINE)

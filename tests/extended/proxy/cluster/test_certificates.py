@@ -7,8 +7,8 @@ as kubectl. Where OpenSSL is stricter, the error must explain why.
 import json
 import os
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 import yaml
@@ -21,9 +21,6 @@ from tests.support.fakes import certificates
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.paths import ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Maps an invalid certificate's name to two strings expected in the error: the cause and the fix.
 _EXPECTED_ERRORS = {

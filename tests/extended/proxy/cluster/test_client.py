@@ -5,8 +5,10 @@ import re
 import socket
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -20,10 +22,6 @@ from agent.proxy.cluster.source import SourceError
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.fakes.proxies import FakeProxy
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 _TLS = ROOT / "tests/data/tls"
 _NAME = "kubernetes.default.svc"

@@ -4,9 +4,10 @@ import base64
 import json
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 import yaml
@@ -19,13 +20,9 @@ from agent.proxy.cluster.source import SourceError
 from tests.extended.proxy.cluster.api_client import FAST, RecordingObserver, Sink
 from tests.support.fakes import certificates
 from tests.support.fakes.apiserver import FakeAPIServer
+from tests.support.fakes.certificates import Certificate
 from tests.support.kubeconfig import single_context
 from tests.support.objects import service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.support.fakes.certificates import Certificate
 
 
 @pytest.fixture(name="ca", scope="module")

@@ -3,7 +3,9 @@
 import contextlib
 import datetime as dt
 import itertools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -16,14 +18,8 @@ from tests.support import programs
 from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
 from tests.support.paths import DEPLOY
-from tests.support.real_api_server import RealApiServer
+from tests.support.real_api_server import RealApiServer, User
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.real_api_server import User
 
 pytestmark = pytest.mark.root
 

@@ -5,7 +5,9 @@ collects its events. The agent's own Node is named "here".
 """
 
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -20,18 +22,12 @@ from agent.proxy.cluster.objects import (
     Kind,
 )
 from agent.proxy.cluster.source import ListReplaced, ObjectRejected
-from tests.extended.proxy.cluster.api_client import FAST, Sink
+from tests.extended.proxy.cluster.api_client import FAST, RecordingObserver, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import endpoint_slice, generated_cluster, named_node, service
 from tests.support.report.serving import free_ports
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.extended.proxy.cluster.api_client import RecordingObserver
-
-    Start = Callable[..., tuple[ApiSource, Sink]]
+Start = Callable[..., tuple[ApiSource, Sink]]
 
 
 def test_list_is_consistent_and_comes_from_the_watch_cache(

@@ -9,22 +9,19 @@ EndpointSlices, so the number of requests must stay bounded.
 
 import itertools
 import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from agent.failover.nodes.directory import NodeDirectory
 from agent.proxy.cluster.client import make_client
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
+from tests.support.fakes.handler import Request
 from tests.support.objects import named_node, node
 from tests.support.wait import stays, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.support.fakes.handler import Request
 
 
 @pytest.fixture(name="directory")

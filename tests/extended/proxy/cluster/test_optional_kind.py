@@ -1,19 +1,16 @@
 """Tests for watching ServiceCIDRs, an optional kind that the agent can work without."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from agent.proxy.cluster.api_source import ApiSource
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ListReplaced
+from tests.extended.proxy.cluster.api_client import Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault
 from tests.support.objects import service_cidr
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.proxy.cluster.api_source import ApiSource
-    from tests.extended.proxy.cluster.api_client import Sink
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])

@@ -1,7 +1,8 @@
 """Tests for shutdown, crash reporting and metrics in ``ApiSource``, the list-and-watch loop."""
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -14,11 +15,7 @@ from tests.extended.proxy.cluster.api_client import FAST, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import service
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    Start = Callable[..., tuple[ApiSource, Sink]]
+Start = Callable[..., tuple[ApiSource, Sink]]
 
 #: A delay so long that a test would time out if it had to wait for it.
 HOUR = 3600.0

@@ -14,25 +14,22 @@ The ``observer`` fixture records the requests made, and the reason that each wat
 import itertools
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 from unittest import mock
 
 import pytest
 
+from agent.proxy.cluster.api_source import ApiSource
 from agent.proxy.cluster.objects import LABEL_HEADLESS, LABEL_PROXY_NAME, Key, Kind
 from agent.proxy.cluster.source import Deleted, ObjectRejected, Upserted, WatchEndReason
+from tests.extended.proxy.cluster.api_client import RecordingObserver, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault
 from tests.support.fakes.handler import Handler
 from tests.support.objects import endpoint_slice, named_node, port, service
 from tests.support.wait import DEADLINE
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from agent.proxy.cluster.api_source import ApiSource
-    from tests.extended.proxy.cluster.api_client import RecordingObserver, Sink
-
-    Start = Callable[..., tuple[ApiSource, Sink]]
+Start = Callable[..., tuple[ApiSource, Sink]]
 
 
 def _wait_for_watch(server: FakeAPIServer, sink: Sink, plural: str = "services") -> None:

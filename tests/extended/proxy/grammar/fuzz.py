@@ -13,7 +13,6 @@ import functools
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import atheris
 import msgspec
@@ -32,8 +31,7 @@ with atheris.instrument_imports(
     )
     from tests.support import objects
 
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.ruleset import Layout
+from agent.proxy.iptables.rules.ruleset import Layout
 
 KINDS = list(REQUIRED_KINDS)
 SEEDS = {

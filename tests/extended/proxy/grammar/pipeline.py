@@ -8,7 +8,8 @@ Like the agent, this module catches only the errors that the decoders are meant 
 input. Any other exception fails the test, because it would crash the agent.
 """
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -19,16 +20,12 @@ from agent.proxy.cluster.manifest_source import merge
 from agent.proxy.cluster.objects import Kind, Object
 from agent.proxy.cluster.source import Event, ListReplaced, ObjectRejected
 from agent.proxy.cluster.watch_decoder import read_line, read_list
+from agent.proxy.iptables.rules.ruleset import Layout
 from agent.proxy.sync.events import SyncFailed
 from tests.extended.proxy.grammar.grammar import check
 from tests.support import objects
 from tests.support.decoded import NODE
 from tests.support.fakes.controller_harness import ControllerHarness
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.proxy.iptables.rules.ruleset import Layout
 
 API_VERSIONS = {Kind.SERVICE: "v1", Kind.SLICE: "discovery.k8s.io/v1", Kind.NODE: "v1"}
 #: Agent configurations that each produce different forms of rules.

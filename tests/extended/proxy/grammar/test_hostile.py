@@ -1,6 +1,6 @@
 """Tests that malicious or malformed API objects can't break other Services or flood the logs."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import pytest
@@ -8,7 +8,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.addresses import Family
-from agent.proxy.cluster.objects import EndpointSlice, InvalidObjectError, Kind, Node, Service
+from agent.proxy.cluster.objects import (
+    EndpointSlice,
+    InvalidObjectError,
+    Kind,
+    Node,
+    Object,
+    Service,
+)
 from agent.proxy.cluster.objects import decode as decode_bytes
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
@@ -21,9 +28,6 @@ from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.kernel import FakeKernel
 from tests.support.fakes.walk import Packet, outcome_probabilities
 from tests.support.objects import convert
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Object
 
 
 def decode(kind: Kind, raw: Any) -> Object | None:

@@ -5,7 +5,8 @@
 agent as raw JSON, and records the iptables rules in a fake kernel.
 """
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -26,9 +27,6 @@ from tests.support.fakes.poison import (
     poisoned,
 )
 from tests.support.fakes.walk import Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SERVICE_COUNT = 50
 SHARED_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-NODEPORTS", "KUBE-PROXY-FIREWALL")

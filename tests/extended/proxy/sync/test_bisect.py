@@ -1,16 +1,13 @@
 """Test that bisection finds exactly the items that the kernel rejects, in few attempts."""
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.sync.quarantine import rejected_items
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 
 def bisect(

@@ -2,7 +2,7 @@
 
 import ipaddress
 import tracemalloc
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -17,9 +17,6 @@ from agent.proxy.state.model import Algorithm, FailoverLevel, NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.dumps import desired_tables
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FIRST_POD_IP = ipaddress.IPv4Address("10.128.0.0")
 

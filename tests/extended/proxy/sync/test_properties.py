@@ -10,7 +10,9 @@ the exceptions described in ``check_packets``.
 import contextlib
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from fractions import Fraction
+from typing import Any
 from unittest import mock
 
 from hypothesis import example, given, settings
@@ -18,9 +20,10 @@ from hypothesis import strategies as st
 
 from agent.addresses import Family
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.cluster.objects import EndpointSlice, Service
 from agent.proxy.iptables.rules import chain_names, dispatch, ruleset
 from agent.proxy.iptables.rules.base_chains import KUBELET_JUMPS, NODE_PORTS_COMMENT, guard_chains
-from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.rules.ruleset import Layout, RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.model import DetectLocal, NodeConfig
 from agent.proxy.state.store import Store
@@ -29,13 +32,6 @@ from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
 from tests.support.fakes.kernel import FakeKernel, without_stamp
 from tests.support.fakes.kernel_transaction import RejectedInputError
 from tests.support.fakes.walk import DROPPED, REFUSED, UNTRANSLATED, Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from fractions import Fraction
-
-    from agent.proxy.cluster.objects import EndpointSlice, Service
-    from agent.proxy.iptables.rules.ruleset import Layout
 
 NODE_CONFIG = NodeConfig(
     Family.V4, NODE, ip="192.0.2.2", detect_local=DetectLocal.CIDR, detect_value="10.64.0.0/16"

@@ -1,15 +1,12 @@
 """Test ``fan_out``, which runs calls in parallel with a timeout, at most ``bound`` at a time."""
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from kubectl_onenth.api.fan_out import fan_out
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def test_calls_run_concurrently_up_to_the_limit() -> None:

@@ -1,16 +1,13 @@
 """Test how ``NftRunner`` classifies and explains failures of nft(8)."""
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.linux.nft.runner import NftRunner
 from agent.linux.subprocess_runner import ToolResult
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 REJECTED = "/dev/stdin:2:1-9: Error: Could not process rule:"
 

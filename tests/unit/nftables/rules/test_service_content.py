@@ -13,16 +13,14 @@ Some Service ports, such as those with session affinity, get their own chains in
 ``everywhere-*`` chain picks among all endpoints, and ``here-*`` among those on this node.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from agent.nftables.rules.service_content import ServiceContent
 from agent.proxy.state.model import Algorithm
 from tests.support.nftables.table_updates import TableUpdates
 from tests.support.objects import OTHER_NODE, Object, endpoint, endpoint_slice, port, service
-
-if TYPE_CHECKING:
-    from agent.nftables.rules.service_content import ServiceContent
 
 LOCAL = endpoint("10.64.1.1")
 REMOTE = endpoint("10.64.2.1", OTHER_NODE)

@@ -3,7 +3,6 @@
 import contextlib
 import re
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -18,12 +17,9 @@ from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Service
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
 from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_syncer import SyncResult
 from agent.proxy.sync.quarantine import INITIAL_BACKOFF_SECONDS
-from tests.support.objects import convert, endpoint_slice, generated_cluster, service
-
-if TYPE_CHECKING:
-    from agent.proxy.sync.family_syncer import SyncResult
-    from tests.support.objects import Object
+from tests.support.objects import Object, convert, endpoint_slice, generated_cluster, service
 
 #: Substrings that identify two Services in an nft script. Some tests make the kernel reject BAD.
 BAD, GOOD = "10.96.0.2 . tcp", "10.96.0.3 . tcp"

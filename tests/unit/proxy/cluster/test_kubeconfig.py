@@ -1,14 +1,11 @@
 """Tests for kubeconfig files as people type them."""
 
 import re
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from agent.proxy.cluster.kubeconfig import read_files
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """Tests for parsing a YAML or JSON manifest file into Kubernetes objects."""
 
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 import yaml
@@ -11,9 +12,6 @@ from hypothesis import strategies as st
 from agent.proxy.cluster.manifest_parser import ManifestError, ManifestObject, parse_manifest
 from agent.proxy.cluster.objects import Kind, Service, key_of
 from tests.support.objects import endpoint_slice, named_node, service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 def parse(text: str | bytes) -> list[ManifestObject]:

@@ -12,8 +12,9 @@ import queue
 import shutil
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 import structlog.testing
@@ -27,9 +28,6 @@ from agent.proxy.cluster.source import Event, ListReplaced
 from tests.support.objects import endpoint_slice, named_node, port, service
 from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 def _write_atomically(path: Path, text: str) -> Path:

@@ -1,7 +1,5 @@
 """Tests for exposing settings as Click options, and for parsing and formatting their values."""
 
-from typing import TYPE_CHECKING
-
 import click
 import pytest
 from click.testing import CliRunner
@@ -10,11 +8,8 @@ from hypothesis import strategies as st
 
 from agent.addresses import split_endpoint
 from agent.proxy.config.click_options import SETTINGS
-from agent.proxy.config.loader import load, settings_options
+from agent.proxy.config.loader import LoadedConfig, load, settings_options
 from agent.proxy.config.value_types import as_text, format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command()

@@ -1,7 +1,7 @@
 """Tests that external IPs, node ports on 127.0.0.1 and names in public metrics are opt-in."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import pytest
@@ -11,9 +11,6 @@ from agent.addresses import Family
 from agent.proxy.config.loader import LoadedConfig, load
 from agent.proxy.config.settings import address_policy, metrics_name_services, node_settings
 from agent.proxy.state.node import needs_route_localnet
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 Loader = Callable[..., LoadedConfig]
 KUBE_PROXY = "kind: KubeProxyConfiguration"

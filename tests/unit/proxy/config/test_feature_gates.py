@@ -1,15 +1,12 @@
 """Tests for kube-proxy's feature gates, of which only ``AllowServiceExternalIPs`` has an effect."""
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import pytest
 
 from agent.proxy.config.loader import load
 from agent.proxy.config.settings import address_policy
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 GATE = "AllowServiceExternalIPs"
 

@@ -4,22 +4,17 @@ onenth has no ipvs mode, and uses nftables mode instead. The "fallback" is the t
 iptables mode, for nodes that can't run nftables mode.
 """
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import pytest
 
 from agent.addresses import Family
 from agent.proxy.config.config_file import KUBE_PROXY
-from agent.proxy.config.loader import load
+from agent.proxy.config.loader import LoadedConfig, load
 from agent.proxy.config.settings import node_settings
 from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from tests.support.paths import DATA
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from agent.proxy.config.loader import LoadedConfig
 
 IPVS = "--proxy-mode=ipvs"
 

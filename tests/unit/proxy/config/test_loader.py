@@ -1,7 +1,8 @@
 """Tests for merging and validating settings from flags, environment variables and a file."""
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import click
 import pytest
@@ -12,10 +13,6 @@ from agent.proxy.config.click_options import SETTINGS
 from agent.proxy.config.loader import load
 from agent.proxy.config.value_types import as_text
 from tests.support.paths import DATA
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 ONENTH = "apiVersion: onenth.dev/v1alpha1\nkind: OnenthConfiguration\n"
 KUBE_PROXY = "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration\n"

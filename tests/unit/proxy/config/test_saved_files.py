@@ -1,16 +1,13 @@
 """Tests for configuration files as editors and shells leave them: empty, re-encoded or mistyped."""
 
+from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import click
 import pytest
 
 from agent.proxy.config.loader import FileWatch, load
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 SETTING = "mode: nftables\n"
 

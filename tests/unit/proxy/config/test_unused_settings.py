@@ -4,7 +4,7 @@ A value that the operator sets must be applied, rejected, or listed with an expl
 ``LoadedConfig.ignored``.
 """
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import click
 import pytest
@@ -13,9 +13,6 @@ from click.testing import CliRunner
 from agent.cli.main import cli
 from agent.proxy.config.loader import load
 from agent.proxy.config.settings import node_settings
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NFTABLES = "--proxy-mode=nftables"
 LOCALHOST = "--iptables-localhost-nodeports"

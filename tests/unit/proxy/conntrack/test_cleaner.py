@@ -1,7 +1,7 @@
 """Tests for how the conntrack cleaners retry. Real entries are covered by the kernel tests."""
 
+from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -16,9 +16,6 @@ from tests.support.clock import Clock
 from tests.support.decoded import endpoint_slice, key, service
 from tests.support.fakes.iptables_node import IptablesNode
 from tests.support.report.reporting_harness import ReportingHarness
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 FLOW = ConntrackEntry("udp", ("10.96.0.1", 53), ("10.0.0.1", 53), b"")
 UDP = [{"name": "dns", "port": 53, "protocol": "UDP"}]

@@ -1,7 +1,7 @@
 """Tests for the size of the conntrack table and its timeouts."""
 
 import dataclasses
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -13,9 +13,6 @@ from agent.proxy.config.loader import load
 from agent.proxy.conntrack.settings import apply_conntrack
 from tests.support.conntrack_settings import NO_CONNTRACK_SETTINGS
 from tests.support.proc_sys import read_sysctl, redirect_sysctls, write_sysctl
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CONNTRACK_MAX = "net/netfilter/nf_conntrack_max"
 HASH_SIZE = "net/netfilter/nf_conntrack_buckets"

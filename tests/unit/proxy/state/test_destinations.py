@@ -10,18 +10,14 @@ Each entry has three lists of the port's endpoints:
 ``A`` to ``D`` are endpoint IPs.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
 from agent.proxy.state.destinations import ejected_of
+from agent.proxy.state.model import Endpoint
 from tests.support import decoded
 from tests.support.destinations import WEB, A, B, C, D, IndexedStore, local
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from agent.proxy.state.model import Endpoint
 
 
 def ips(endpoints: Iterable[Endpoint]) -> list[str]:

@@ -4,7 +4,8 @@ Ejection is skipped for a Service port if it would leave the port with no endpoi
 terminating ones. ``A`` to ``D`` are endpoint IPs.
 """
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
@@ -13,9 +14,6 @@ from agent.proxy.state.ejection import Ejection
 from agent.proxy.state.model import FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, D, IndexedStore, local, on
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 DRAINING: dict[str, Any] = {"ready": False, "serving": True, "terminating": True}
 

@@ -3,7 +3,7 @@
 An invalid part of a slice is skipped and reported to the user as a *problem*.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -11,15 +11,12 @@ from hypothesis import strategies as st
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import EndpointSlice, Kind
-from agent.proxy.state.endpoint_slices import SliceState, merge, normalize_slice
+from agent.proxy.state.endpoint_slices import PortId, SliceState, merge, normalize_slice
 from agent.proxy.state.model import Endpoint
 from agent.proxy.state.services import Problem
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, hints, key, service
 from tests.support.objects import convert
-
-if TYPE_CHECKING:
-    from agent.proxy.state.endpoint_slices import PortId
 
 V4, V6 = Family.V4, Family.V6
 HTTP = ("http", "tcp")

@@ -1,23 +1,18 @@
 """Tests that ``loadBalancerSourceRanges`` fails closed, and that the Service's owner is told."""
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import pytest
 
 from agent.addresses import Family
-from agent.proxy.cluster.objects import Kind, decode
+from agent.proxy.cluster.objects import Kind, Service, decode
 from agent.proxy.state.external_addresses import NO_CLIENTS
 from agent.proxy.state.limits import MAX_ADDRESSES, MAX_SOURCE_RANGES
-from agent.proxy.state.services import CLIENTS_DENIED, AddressPolicy, service_ports
+from agent.proxy.state.services import CLIENTS_DENIED, AddressPolicy, Problem, service_ports
 from agent.proxy.state.store import Store
 from tests.support import objects
 from tests.support.decoded import NODE, key, service
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from agent.proxy.cluster.objects import Service
-    from agent.proxy.state.services import Problem
 
 V4, V6 = Family.V4, Family.V6
 IP, IPV6 = "203.0.113.1", "2001:db8::1"

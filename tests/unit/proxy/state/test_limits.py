@@ -7,7 +7,8 @@ part of a Service within the limits is served, and the excess is reported as a p
 
 import contextlib
 import ipaddress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -20,9 +21,6 @@ from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.dumps import desired_tables
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 FIRST_POD_IP = int(ipaddress.IPv4Address("10.128.0.0"))
 TOO_MANY_ENDPOINTS = (

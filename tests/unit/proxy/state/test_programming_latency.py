@@ -4,17 +4,12 @@ An EndpointSlice's ``last-change-trigger-time`` annotation says when the Pod or 
 agent buffers these times until the next successful sync.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
-from agent.proxy.cluster.objects import ANNOTATION_TRIGGER_TIME
+from agent.proxy.cluster.objects import ANNOTATION_TRIGGER_TIME, EndpointSlice
 from agent.proxy.state import endpoint_slices
 from agent.proxy.state.endpoint_slices import PendingTriggerTimes, trigger_time
 from tests.support.decoded import endpoint_slice
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import EndpointSlice
 
 
 @pytest.mark.parametrize(

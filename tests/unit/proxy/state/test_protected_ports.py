@@ -1,21 +1,17 @@
 """Tests that Services leave the kubelet's, the agent's and the API server's ports alone."""
 
 import itertools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
 from agent.addresses import Family
-from agent.proxy.cluster.objects import Key
+from agent.proxy.cluster.objects import EndpointSlice, Key
+from agent.proxy.state.model import ServicePort
 from agent.proxy.state.services import HOST_PORT_COVERED, AddressPolicy
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from agent.proxy.cluster.objects import EndpointSlice
-    from agent.proxy.state.model import ServicePort
 
 NODE_IP, SERVER_IP, VIP = "192.0.2.10", "192.0.2.20", "192.0.2.50"
 API = [{"name": "api", "port": 6443}]

@@ -3,17 +3,15 @@
 An invalid part of a Service is skipped and reported to the user as a *problem*.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from agent.addresses import Family
+from agent.proxy.cluster.objects import Service
 from agent.proxy.state.model import ServicePort
 from agent.proxy.state.services import AddressPolicy, Problem, make_problems, service_ports
 from tests.support.decoded import key, service
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Service
 
 V4, V6 = Family.V4, Family.V6
 

@@ -9,7 +9,8 @@ events that the controller reports, and ``harness.restores()`` counts writes to 
 
 import itertools
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
@@ -36,9 +37,6 @@ from tests.support.fakes.controller_harness import (
     upsert,
 )
 from tests.support.objects import convert
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # Startup ----------------------------------------------------------------------------------
 

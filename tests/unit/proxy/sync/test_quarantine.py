@@ -5,16 +5,12 @@ for another attempt after a delay, or as soon as it changes. ``release`` takes t
 changed Services and returns those of the released ones.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from agent.proxy.cluster.objects import Key
 from agent.proxy.sync.quarantine import Quarantine, QuarantineEntry
 from tests.support.clock import Clock
 from tests.support.decoded import key
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Key
 
 A, B = key("a"), key("b")
 

@@ -7,16 +7,11 @@ connections in batches called *rounds*, which these tests run by hand on real so
 import asyncio
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
-from agent.report.http.connection_pool import BACKLOG, ConnectionPool
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.report.http.connection_pool import HttpConnection
+from agent.report.http.connection_pool import BACKLOG, ConnectionPool, HttpConnection
 
 PROBER, FLOODER = "127.0.0.1", "127.0.0.2"
 

@@ -5,7 +5,7 @@ Descriptors below 1,024 are reserved for other uses, as long as the open file li
 
 import resource
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -14,9 +14,6 @@ from agent.report.http.file_descriptors import (
     move_above_reserved_fds,
     raise_open_files_limit,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture(name="hard")

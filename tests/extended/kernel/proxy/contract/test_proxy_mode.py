@@ -12,7 +12,8 @@ import contextlib
 import dataclasses
 import math
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -21,6 +22,7 @@ from agent.addresses import Family
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import RuleReader, detect_reader
 from agent.diagnostics.render import render_rules
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.netlink import NetlinkSocket
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
@@ -32,20 +34,14 @@ from agent.proxy.config.click_options import default_config
 from agent.proxy.config.settings import node_settings
 from agent.proxy.iptables.kernel.set_keeper import SetKeeper
 from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
-from agent.proxy.state.store import DesiredState
+from agent.proxy.state.store import DesiredState, Store
+from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.family_syncer import SyncResult
 from tests.long.faults.oracle import differences_from_first_sync
 from tests.support import decoded
 from tests.support.fakes.dumps import IPS, sample_store
 from tests.support.netns.first_packets import REJECTED, Outcome, Packet, Router
 from tests.support.wait import DEADLINE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.state.store import Store
-    from agent.proxy.sync.drift import Drift
-    from agent.proxy.sync.family_syncer import SyncResult
 
 V4 = Family.V4
 NODE_IP = "192.0.2.10"

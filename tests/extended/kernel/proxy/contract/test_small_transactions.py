@@ -9,12 +9,13 @@ Everything else goes to the real kernel.
 
 import contextlib
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 from msgspec.structs import replace
 
 from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import CpuTimeoutError, RestoreError
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
@@ -25,15 +26,10 @@ from agent.proxy.config.settings import node_settings
 from agent.proxy.state.model import Algorithm
 from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from agent.proxy.state.store import Store
+from agent.proxy.sync.family_syncer import FamilySyncer, SyncResult
 from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.netns.first_packets import Packet, Router
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.proxy.sync.family_syncer import FamilySyncer, SyncResult
 
 V4 = Family.V4
 NODE_IP = "192.0.2.10"

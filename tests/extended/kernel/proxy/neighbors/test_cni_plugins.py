@@ -1,25 +1,20 @@
 """Test the agent alongside the reference CNI plugins, which write iptables rules for each pod."""
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
-from agent.diagnostics.testbed.namespaces import start_server
+from agent.diagnostics.testbed.namespaces import Namespace, start_server
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from tests.support.netns.connections import call, no_connection_fails
 from tests.support.netns.neighbors import Neighbors
 from tests.support.netns.other_programs import REPAIRED
-from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES
+from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES, Host
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, OTHER_NODE, TARGET, endpoint, endpoint_slice, service
 from tests.support.wait import DEADLINE, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 #: A Service whose pod is on the other node, and one for the pod that the plugins connect.
 REMOTE = ("10.96.0.1", 80)

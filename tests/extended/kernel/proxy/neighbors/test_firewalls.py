@@ -6,25 +6,19 @@ The pod network is routed, so each firewall sees the pods' traffic rather than a
 import contextlib
 import dataclasses
 import itertools
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from agent.diagnostics.testbed.testbed import CLIENT_IPS, CLUSTER_CIDRS, NODE_IPS, Pod
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, CLUSTER_CIDRS, NODE_IPS, Pod, Testbed
 from tests.support import objects
 from tests.support.netns.connections import Connection, DialTarget, dial
 from tests.support.netns.neighbors import FIREWALLS, Neighbors, Networks
-from tests.support.netns.running import NFTABLES, fetch, without_history
+from tests.support.netns.running import NFTABLES, RunningAgent, fetch, without_history
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, NODE, OTHER_NODE, TARGET
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from agent.diagnostics.testbed.testbed import Testbed
-    from tests.support.netns.running import RunningAgent
 
 #: The node CIDRs cover both nodes, but not the external client, which is also the load balancer.
 NETWORKS = (

@@ -1,21 +1,16 @@
 """Test saving and reloading a node's rules with the real netfilter-persistent and nft."""
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.netns.neighbors import Neighbors, documented_script
-from tests.support.netns.running import BACKENDS, NFTABLES, tables, without_history
+from tests.support.netns.running import BACKENDS, NFTABLES, Host, tables, without_history
 from tests.support.objects import FAMILIES, endpoint_slice, service
 from tests.support.paths import ROOT
 from tests.support.wait import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from agent.diagnostics.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 PERSISTENT = "netfilter-persistent"
 SAVED_FILES = ("/etc/iptables/rules.v4", "/etc/iptables/rules.v6")

@@ -3,8 +3,8 @@
 No iptables binary is run: a fake runner supplies each command's exit status and output.
 """
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -25,9 +25,6 @@ from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, BackendChoice, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables, probe
 from agent.proxy.iptables.kernel.restore_errors import classify
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 LEGACY = Tool(Backend.LEGACY, Path("/x/xtables-legacy-multi"), "1.8.9")
 NFT = Tool(Backend.NFT, Path("/x/xtables-nft-multi"), "1.8.9")

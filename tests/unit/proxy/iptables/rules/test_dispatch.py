@@ -10,7 +10,6 @@ A rule's *owner* is the Service port that it belongs to, or None for a jump to a
 """
 
 import ipaddress
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -18,12 +17,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.proxy.iptables.rules import dispatch as dispatching
-from agent.proxy.iptables.rules.dispatch import Dispatch
+from agent.proxy.iptables.rules.dispatch import ChainId, Dispatch, OwnedRules, Owner
 from agent.proxy.iptables.rules.service_chains import DispatchChain, DispatchRule
 from tests.support.decoded import key
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.dispatch import ChainId, OwnedRules, Owner
 
 ROOT_CHAINS = {place.value for place in DispatchChain}
 NAT, FIREWALL = ("nat", "KUBE-SERVICES"), ("filter", "KUBE-PROXY-FIREWALL")

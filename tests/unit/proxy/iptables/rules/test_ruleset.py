@@ -5,7 +5,7 @@ packet to its Service, such as KUBE-SERVICES, have one of two *layouts*: a flat 
 tree whose subchains are called *branches*.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.addresses import Family
+from agent.proxy.cluster.objects import Service
 from agent.proxy.iptables.rules import dispatch, ruleset
 from agent.proxy.iptables.rules.chain_names import is_tree_chain
 from agent.proxy.iptables.rules.ruleset import RuleSet, iter_chains
@@ -22,9 +23,6 @@ from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
 from tests.support.fakes.dumps import desired_tables
 from tests.support.fakes.kernel import FakeKernel
 from tests.support.fakes.walk import Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from agent.proxy.cluster.objects import Service
 
 NODE_CONFIG = NodeConfig(Family.V4, NODE, ip="192.0.2.2")
 SERVICES = ("nat", "KUBE-SERVICES")

@@ -2,16 +2,13 @@
 
 import contextlib
 import math
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.iptables.rules.ruleset import Layout
 from tests.support.decoded import endpoint_slice, key, service
 from tests.support.fakes.iptables_node import IptablesNode
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.ruleset import Layout
 
 BATCH = 5000
 COUNT = 40

@@ -3,7 +3,6 @@
 A *foreign* rule is one that belongs to another program, such as the kubelet or a firewall.
 """
 
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -12,7 +11,7 @@ from agent.addresses import Family
 from agent.proxy.iptables.kernel.leftovers import remove_replaced_rules
 from agent.proxy.iptables.rules import dispatch
 from agent.proxy.iptables.rules.chain_names import is_tree_chain
-from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.rules.ruleset import Layout, RuleSet
 from agent.proxy.iptables.sync.removal import (
     cleanup_updates,
     exclude_forward_chain,
@@ -26,9 +25,6 @@ from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel
 from tests.support.fakes.walk import UNTRANSLATED, Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.ruleset import Layout
 
 TABLES = ("mangle", "nat", "filter")
 FOREIGN = (

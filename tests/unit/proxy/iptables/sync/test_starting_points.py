@@ -10,7 +10,7 @@ therefore gives new starting points even to chains that haven't changed.
 """
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 
@@ -23,9 +23,6 @@ from agent.proxy.iptables.sync.starting_points import StartingPoints, rotate_rul
 from agent.proxy.state.model import Algorithm, NodeConfig
 from tests.support.fakes.dumps import rules_for, sample_store
 from tests.unit.proxy.iptables.cascade import cascade
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 WEB = "KUBE-SVC-67NZLRHBNDSAWJRO"
 STICKY = "KUBE-SVC-25FJTMN2OLOPNGWS"

@@ -2,7 +2,8 @@
 
 import itertools
 import math
-from typing import TYPE_CHECKING, Any
+from fractions import Fraction
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -10,15 +11,11 @@ import pytest
 from agent.addresses import Family
 from agent.errors import CpuTimeoutError, ReadError, RestoreError, RestoreErrorKind
 from agent.proxy.iptables.rules.base_chains import JUMPS
+from agent.proxy.iptables.rules.ruleset import Layout
 from agent.proxy.state.model import NodeConfig
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.iptables_node import SEP, SVC, IptablesNode
 from tests.support.fakes.walk import UNTRANSLATED, Packet, outcome_probabilities
-
-if TYPE_CHECKING:
-    from fractions import Fraction
-
-    from agent.proxy.iptables.rules.ruleset import Layout
 
 #: The chain of shop/web's endpoint 10.0.0.2.
 SEP2 = "KUBE-SEP-MPXWHJSGYP7ZOTSA"

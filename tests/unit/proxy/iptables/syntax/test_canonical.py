@@ -3,8 +3,6 @@
 iptables-save doesn't print a rule the way it was written, so comparing the text is not enough.
 """
 
-from typing import TYPE_CHECKING
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,6 +14,7 @@ from agent.proxy.iptables.rules.base_chains import (
     node_port_jumps,
     static_chains,
 )
+from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.iptables.syntax.canonical import canonical, equal
 from agent.proxy.iptables.syntax.rule import comment, protocol_match, rule
 from agent.proxy.state.model import DetectLocal, NodeConfig
@@ -25,9 +24,6 @@ from tests.support.fakes.dumps import desired_tables
 from tests.support.fakes.kernel_rule import parse as kernel_parse
 from tests.support.fakes.kernel_rule import words
 from tests.support.parity_cases import build
-
-if TYPE_CHECKING:
-    from agent.proxy.iptables.rules.ruleset import RuleSet
 
 # Rules that onenth generates ------------------------------------------------------------------
 
