@@ -23,7 +23,7 @@ jobs:
     permissions:
       contents: read
     steps:
-      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           fetch-depth: 0 # the upgrade tests run earlier commits
           persist-credentials: false
@@ -59,4 +59,4 @@ jobs:
         run: |
           read -ra arguments <<<"$TARGET"
           # Without MINIKUBE_FORCE, minikube's Docker driver refuses to run as root.
-          sudo env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"
+          sudo --preserve-env=CI env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"

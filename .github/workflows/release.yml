@@ -32,12 +32,12 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       TAG: ${{ github.ref_name }}
     steps:
-      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - uses: ./.github/actions/python # zizmor: ignore[self-repository]
       - name: Build the wheel, manifests and chart for this repository
-        run: sudo env PATH="$PATH" make release REPOSITORY="$GITHUB_REPOSITORY"
+        run: sudo --preserve-env=CI env PATH="$PATH" make release REPOSITORY="$GITHUB_REPOSITORY"
       - name: Check that the tag matches the package version
         run: test "$TAG" = "v$(cat dist/version)"
       - name: Log in to the registry

@@ -7,11 +7,11 @@ inputs:
 runs:
   using: composite
   steps:
-    - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+    - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
       with:
         init-shell: none
         generate-run-shell: false
     - shell: bash
       env:
         PYTHON_VERSION: ${{ inputs.version }}
-      run: sudo env PATH="$PATH" PYTHON_VERSION="$PYTHON_VERSION" hack/python.sh /
+      run: sudo --preserve-env=CI env PATH="$PATH" PYTHON_VERSION="$PYTHON_VERSION" hack/python.sh /
