@@ -11,7 +11,7 @@ from agent.migration.cleanup import clean
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, kube_proxy_is_running
 from agent.migration.probe_leftovers import list_scratch_interfaces
 from agent.proxy.sync.takeover import CleanupResult
-from agent.report.agent_socket import agent_is_running
+from agent.report.status.agent_socket import agent_is_running
 from agent.text import wrap_paragraph
 
 

@@ -16,7 +16,9 @@ from agent.cli.common import (
     print_result,
 )
 from agent.proxy.config.loader import LoadedConfig, settings_options
-from agent.report.agent_status import (
+from agent.report.http.local_http import LocalHttpError, fetch
+from agent.report.status.client import agent_url, decode, fetch_status
+from agent.report.status.document import (
     UNANSWERED_ADVICE,
     FamilyStatus,
     LoggedEvent,
@@ -24,8 +26,6 @@ from agent.report.agent_status import (
     Status,
     family_remedy,
 )
-from agent.report.http.local_http import LocalHttpError, fetch
-from agent.report.status_client import agent_url, decode, fetch_status
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
 
 #: Long lists, such as those of events and node names, are truncated to this many items.

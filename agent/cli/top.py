@@ -34,7 +34,7 @@ from agent.diagnostics.top.meter import ConnectionMeter, Reading
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
-from agent.report.agent_status import FailingService
+from agent.report.status.document import FailingService
 from agent.text import in_namespace
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {

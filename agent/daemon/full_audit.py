@@ -20,10 +20,10 @@ from agent.linux.subprocess_runner import cpu_seconds_with_children
 from agent.proxy.sync.controller import STEP_PERIOD, Controller
 from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.family_loop import FamilyLoop
-from agent.report import agent_socket
-from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
 from agent.report.checks.findings import Finding, repeated_findings
 from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS, KernelCheck
+from agent.report.status import agent_socket
+from agent.report.status.audit_report import AgentReport, FamilyAudit, TableAudit
 
 #: A task that yields the seconds to pause after each slice, and returns a result.
 type _Sliced[T] = Generator[float, None, T]

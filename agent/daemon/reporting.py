@@ -22,21 +22,21 @@ from agent.proxy.cluster.event_recorder import EventRecorder
 from agent.proxy.config.settings import Config, metrics_name_services
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
-from agent.report import agent_socket
-from agent.report.agent_status import status_address
-from agent.report.audit_report import AgentReport, FamilyAudit
 from agent.report.checks.rules_check import find_service_rules
-from agent.report.health import HealthState, probe_routes
-from agent.report.health_check_server import HealthCheckServer
+from agent.report.health.agent_health import HealthState, probe_routes
+from agent.report.health.node_ports import HealthCheckServer
 from agent.report.http.file_descriptors import max_listeners, raise_open_files_limit
 from agent.report.http.http_server import HttpServer, Limits
 from agent.report.http.responses import constant
-from agent.report.metrics import Metrics
-from agent.report.metrics_route import metrics_route
-from agent.report.reporter import Reporter
+from agent.report.metrics.catalog import Metrics
+from agent.report.metrics.route import metrics_route
+from agent.report.metrics.watches import WatchMetrics
+from agent.report.reporters.reporter import Reporter
 from agent.report.service_events import count_nodes
-from agent.report.status_page import status_routes
-from agent.report.watch_metrics import WatchMetrics
+from agent.report.status import agent_socket
+from agent.report.status.audit_report import AgentReport, FamilyAudit
+from agent.report.status.document import status_address
+from agent.report.status.page import status_routes
 from agent.text import truncate
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from agent.proxy.state.external_addresses import (
     IgnoredAddress,
     is_allowed,
 )
-from agent.report.agent_status import InvalidObject
 from agent.report.http.local_http import LocalHttpError
-from agent.report.status_client import decode, fetch_status
+from agent.report.status.client import decode, fetch_status
+from agent.report.status.document import InvalidObject
 
 _TIMEOUT_SECONDS = 3
 

@@ -18,11 +18,11 @@ from agent.migration.leftovers import list_leftovers
 from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.proxy.sync.drift import Drift
-from agent.report.agent_socket import ask_agent
-from agent.report.agent_status import ActiveCondition, FamilyStatus, UnservedPart
-from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition
+from agent.report.status.agent_socket import ask_agent
+from agent.report.status.audit_report import AgentReport, FamilyAudit, TableAudit
+from agent.report.status.document import ActiveCondition, FamilyStatus, UnservedPart
 from agent.text import pluralize
 
 #: Describes each value of ``Drift.what``.

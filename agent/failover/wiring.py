@@ -46,7 +46,7 @@ from agent.proxy.sync.events import (
     SyncEvent,
     WorkerEvent,
 )
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 
 if TYPE_CHECKING:
     from agent.proxy.cluster.client import Client

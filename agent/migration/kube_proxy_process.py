@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from agent.addresses import bracketed
 from agent.linux.listeners import list_listeners
-from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError, fetch, is_trusted, local_url
+from agent.report.status.agent_socket import agent_is_running
 
 DEFAULT_METRICS_PORT = 10249
 _DEFAULT_HEALTH_PORT = 10256

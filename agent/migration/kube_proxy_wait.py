@@ -19,8 +19,8 @@ from agent.linux.nftables_netlink import has_table
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, MetricsServer
 from agent.proxy.config.settings import Config
 from agent.proxy.state.model import FAILOVER_TABLE, NFTABLES_MODE_TABLE
-from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError
+from agent.report.status.agent_socket import agent_is_running
 
 #: How long kube-proxy must stay away, so that a restart isn't mistaken for its removal.
 _ABSENCE_SECONDS = 60.0

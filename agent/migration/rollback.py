@@ -25,8 +25,8 @@ from agent.modes import installed_rules
 from agent.proxy.installed_rules import InstalledRules
 from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, LeftoverList
-from agent.report.agent_socket import agent_is_running
 from agent.report.http.local_http import LocalHttpError
+from agent.report.status.agent_socket import agent_is_running
 from agent.text import pluralize
 
 _POLL_INTERVAL_SECONDS = 0.5

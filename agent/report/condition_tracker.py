@@ -7,7 +7,7 @@ from agent import logs
 from agent.addresses import Family
 from agent.conditions import Cases, Condition, all_conditions
 from agent.proxy.cluster.event_recorder import NodeEvent
-from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, ActiveCondition
+from agent.report.status.document import MAX_ERROR_CHARS, MAX_LISTED, ActiveCondition
 from agent.text import abbreviate_list
 
 log = logs.get()

@@ -3,7 +3,7 @@
 from collections import Counter, deque
 from collections.abc import Callable
 
-from agent.report.agent_status import LoggedEvent, rfc3339
+from agent.report.status.document import LoggedEvent, rfc3339
 
 _MAX_EVENTS = 30
 

@@ -20,7 +20,7 @@ from agent.addresses import Family
 from agent.diagnostics.node_report import NodeRequest, encode_request
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.linux import conntrack
-from agent.report.status_page import TOP_FLAGS
+from agent.report.status.page import TOP_FLAGS
 from bench import limits
 from bench.harness import mixed_cluster, objects
 from bench.harness.cgroup import Cgroup, missing_cgroup

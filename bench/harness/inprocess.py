@@ -40,10 +40,10 @@ from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.proxy.sync.node_tracker import NodeTracker
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.proxy.sync.takeover import Takeover
-from agent.report.health import HealthState
-from agent.report.health_check_server import HealthCheckServer
-from agent.report.metrics import Metrics
-from agent.report.reporter import Reporter
+from agent.report.health.agent_health import HealthState
+from agent.report.health.node_ports import HealthCheckServer
+from agent.report.metrics.catalog import Metrics
+from agent.report.reporters.reporter import Reporter
 from bench.harness import objects
 from bench.harness.empty_testbed import Recording, syncer
 from tests.support.fakes.controller_harness import FakeLeftovers

@@ -6,7 +6,7 @@ import msgspec
 
 from agent.errors import InspectionError
 from agent.proxy.state.failures import MISDIRECTED_REASONS, first_named
-from agent.report.agent_status import QUIET_SECONDS, FailingService, FailureCount, worst_first
+from agent.report.status.document import QUIET_SECONDS, FailingService, FailureCount, worst_first
 from agent.text import abbreviate_list, group_by, truncate, unique
 from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.reports.lines import Line, first_items, format_age, node_list, table

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from agent.build import build_version
-from agent.report.agent_status import (
+from agent.report.status.document import (
     UNANSWERED_ADVICE,
     AgentState,
     Status,

@@ -8,7 +8,7 @@ from agent.addresses import split_endpoint
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.proxy.state.failures import OUTAGE_REASONS
-from agent.report.agent_status import FailingService
+from agent.report.status.document import FailingService
 from agent.text import pluralize, truncate
 from kubectl_onenth.objects.service_facts import ServiceFacts
 from kubectl_onenth.reports.cluster_report import ClusterReport, assess

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from agent.report.agent_status import UnservedPart
+from agent.report.status.document import UnservedPart
 from agent.text import abbreviate_list, truncate, unique
 from kubectl_onenth.reports.cluster_report import NodeNote, group_notes
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import msgspec
 
 from agent.diagnostics.probe.model import SuspectAddress
-from agent.report.agent_status import UnservedPart
 from agent.report.checks.findings import Finding
+from agent.report.status.document import UnservedPart
 from agent.text import abbreviate_list, in_namespace, pluralize, truncate, unique
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,

@@ -9,9 +9,9 @@ from agent.addresses import Family
 from agent.failover import sets
 from agent.failover.kernel.table import read_keys
 from agent.failover.sets import SetKey
-from agent.report.agent_status import FailingService
 from agent.report.http.local_http import LocalHttpError
-from agent.report.status_client import decode, fetch_status
+from agent.report.status.client import decode, fetch_status
+from agent.report.status.document import FailingService
 
 _AGENT_TIMEOUT_SECONDS = 3
 

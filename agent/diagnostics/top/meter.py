@@ -29,7 +29,7 @@ from agent.diagnostics.top.failover import (
 from agent.diagnostics.top.statistics import Counts, Row, build_row
 from agent.linux import conntrack, sysctl
 from agent.linux.conntrack import ConntrackEntry
-from agent.report.agent_status import FailingService
+from agent.report.status.document import FailingService
 from agent.text import group_by
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under

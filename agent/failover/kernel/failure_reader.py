@@ -23,7 +23,7 @@ from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.failures import Failure, InvalidFlow, Reason, first_named, latest_flows
 from agent.proxy.state.model import FAILOVER_TABLE, ServicePort
 from agent.proxy.sync.events import FailuresCounted
-from agent.report.agent_status import rfc3339
+from agent.report.status.document import rfc3339
 from agent.text import group_by
 
 #: The time between readings, and so how long an endpoint must be silent to count as unanswered.

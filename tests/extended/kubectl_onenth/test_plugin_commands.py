@@ -14,9 +14,9 @@ from agent.addresses import Family
 from agent.build import build_version
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.failover.conditions import FailoverCondition
-from agent.report.agent_status import OtherNodes, QuarantinedService, UnprotectedNodes
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import ProxyCondition
+from agent.report.status.document import OtherNodes, QuarantinedService, UnprotectedNodes
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, namespace_object
 from tests.support.kubectl_onenth.plugin import (
     agent_status,

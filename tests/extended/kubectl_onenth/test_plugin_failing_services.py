@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.report.agent_status import FailingService
+from agent.report.status.document import FailingService
 from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
 

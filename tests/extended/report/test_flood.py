@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from agent.report.http.http_server import HttpServer, Limits
 from agent.report.http.responses import constant
-from agent.report.metrics_route import metrics_route
+from agent.report.metrics.route import metrics_route
 from tests.long.soak import flooder
 from tests.support.paths import ROOT
 from tests.support.report.serving import ANY_PORT, ask, serving

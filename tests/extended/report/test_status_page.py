@@ -19,7 +19,7 @@ from agent.proxy.state.failures import Failure, Reason
 from agent.proxy.sync.events import FailuresCounted
 from agent.report.http.http_server import HttpServer
 from agent.report.http.responses import constant
-from agent.report.status_page import status_routes
+from agent.report.status.page import status_routes
 from tests.support import decoded as cluster
 from tests.support.report import chromium
 from tests.support.report.conditions import CONDITIONS, provoke

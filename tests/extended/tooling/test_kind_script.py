@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli.status import as_text
-from agent.report.agent_status import AgentState, FamilyStatus, Status
+from agent.report.status.document import AgentState, FamilyStatus, Status
 from tests.support.paths import ROOT
 
 PROGRAMS = ("docker", "kind", "kubectl")

@@ -18,8 +18,8 @@ from click.testing import CliRunner, Result
 from agent.cli.main import load_command
 from agent.diagnostics.probe.model import Fate
 from agent.diagnostics.top.statistics import EndpointRow, Row
-from agent.report.agent_status import ActiveCondition, FamilyStatus, Status
-from agent.report.summary import summarize
+from agent.report.status.document import ActiveCondition, FamilyStatus, Status
+from agent.report.status.summary import summarize
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects, programs

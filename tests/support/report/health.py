@@ -8,7 +8,7 @@ from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.sync import events
 from agent.proxy.sync.family_syncer import SyncResult
-from agent.report.health import HealthState
+from agent.report.health.agent_health import HealthState
 from tests.support.fakes.kernel import FakeKernel
 
 _SYNCER = IptablesSyncer(RuleSet(NodeConfig(Family.V4, "node-a")), FakeKernel(), lambda: 0.0)

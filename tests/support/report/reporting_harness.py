@@ -5,10 +5,10 @@ from typing import Any
 from agent.addresses import Family
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.sync.events import SyncEvent
-from agent.report.agent_status import Status
-from agent.report.health import HealthState
-from agent.report.metrics import Metrics
-from agent.report.reporter import Reporter
+from agent.report.health.agent_health import HealthState
+from agent.report.metrics.catalog import Metrics
+from agent.report.reporters.reporter import Reporter
+from agent.report.status.document import Status
 from tests.support.fakes.controller_harness import ControllerHarness
 
 FACTS = {"node": "node-a", "agent": "onenth 0.1.0, Python 3.11", "iptables": "nft 1.8.9"}

@@ -15,12 +15,12 @@ from agent.cli.status import as_text
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
 from agent.proxy.sync.events import OversizedChanged
-from agent.report.agent_status import FamilyStatus, OtherNodes, UnprotectedNodes
 from agent.report.http.http_server import HttpServer
 from agent.report.http.local_http import LocalHttpError, fetch
 from agent.report.http.responses import constant, text
-from agent.report.status_client import agent_url, decode
-from agent.report.status_page import status_routes
+from agent.report.status.client import agent_url, decode
+from agent.report.status.document import FamilyStatus, OtherNodes, UnprotectedNodes
+from agent.report.status.page import status_routes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
 from tests.support.report.reporting_harness import ReportingHarness

@@ -8,7 +8,7 @@ import structlog.testing
 
 from agent.cli.status import as_text
 from agent.diagnostics.verify import Verification, condition_warnings
-from agent.report.agent_status import AgentState
+from agent.report.status.document import AgentState
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.status_report import status_report
 from tests.support.report.conditions import CONDITIONS, provoke

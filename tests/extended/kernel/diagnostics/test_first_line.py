@@ -11,7 +11,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.top.failover import ejected_endpoints
-from agent.report.status_client import decode, fetch_status
+from agent.report.status.client import decode, fetch_status
 from tests.support.kubectl_onenth import cases
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth

@@ -24,7 +24,7 @@ from agent.linux.worker import Worker
 from agent.proxy.config.click_options import default_config
 from agent.proxy.state.ejection import NodeState
 from agent.proxy.sync.events import DestinationsChanged, FailoverChecked, NodesProbed
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 from tests.support.destinations import A, B, FakeDirectory, IndexedStore, local, on
 from tests.support.failover.endpoints import RESET
 from tests.support.failover.failover_cluster import V6, FailoverCluster

@@ -7,8 +7,8 @@ import pytest
 
 from agent.cli.status import agent_url
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.report.agent_socket import agent_is_running, announce
 from agent.report.http.local_http import LocalHttpError
+from agent.report.status.agent_socket import agent_is_running, announce
 from tests.support.netns.users import NOBODY, as_user, listen_on_metrics_port
 
 

@@ -9,8 +9,8 @@ import pytest
 from agent.addresses import Family
 from agent.proxy.cluster.api_source import ApiSource
 from agent.proxy.cluster.client import make_client
-from agent.report.metrics import Metrics
-from agent.report.watch_metrics import WatchMetrics
+from agent.report.metrics.catalog import Metrics
+from agent.report.metrics.watches import WatchMetrics
 from tests.extended.proxy.cluster.api_client import FAST, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import service

@@ -15,7 +15,7 @@ import pytest
 from agent.cli.main import COMMANDS, load_command
 from agent.proxy.config.click_options import SETTINGS
 from agent.report.checks.findings import FindingKind
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"

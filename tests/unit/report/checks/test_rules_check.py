@@ -8,7 +8,7 @@ from agent.addresses import Family
 from agent.errors import ReadError
 from agent.proxy.installed_rules import InstalledRules
 from agent.report.checks.rules_check import find_service_rules
-from agent.report.health import HealthState
+from agent.report.health.agent_health import HealthState
 from tests.support.decoded import endpoint_slice
 from tests.support.fakes.controller_harness import dual
 from tests.support.report.health import fail_sync, finish_sync

@@ -9,10 +9,10 @@ from agent.addresses import Family
 from agent.conditions import case_of
 from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
-from agent.report.agent_status import MAX_ERROR_CHARS
 from agent.report.conditions import ProxyCondition
-from agent.report.health import HealthState
-from agent.report.outputs import Outputs
+from agent.report.health.agent_health import HealthState
+from agent.report.reporters.outputs import Outputs
+from agent.report.status.document import MAX_ERROR_CHARS
 
 log = logs.get()
 

@@ -15,7 +15,7 @@ from agent.proxy.cluster.source import WatchEndReason
 from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 from agent.proxy.sync.events import Synced, SyncFailed
 from agent.proxy.sync.family_syncer import RuleStatistics
-from agent.report.metric_set import MetricSet
+from agent.report.metrics.metric_set import MetricSet
 
 _KINDS = tuple(kind.value for kind in REQUIRED_KINDS)
 _WATCH_ENDS = tuple(end.value for end in WatchEndReason)

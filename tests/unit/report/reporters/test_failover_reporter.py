@@ -11,10 +11,10 @@ from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import ConnectionsReset, FailoverChecked, NodesProbed
-from agent.report.agent_status import FamilyStatus, OtherNodes
-from agent.report.failover_reporter import FailoverReporter
-from agent.report.metrics import Metrics
-from agent.report.outputs import Outputs
+from agent.report.metrics.catalog import Metrics
+from agent.report.reporters.failover_reporter import FailoverReporter
+from agent.report.reporters.outputs import Outputs
+from agent.report.status.document import FamilyStatus, OtherNodes
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore
 

@@ -8,8 +8,8 @@ from agent.proxy.state.ejection import AddressProblem, NodeState
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
 from agent.proxy.sync.rate_limit import RateLimit
-from agent.report.agent_status import MAX_ERROR_CHARS, OtherNodes, UnprotectedNodes
-from agent.report.outputs import Outputs
+from agent.report.reporters.outputs import Outputs
+from agent.report.status.document import MAX_ERROR_CHARS, OtherNodes, UnprotectedNodes
 
 log = logs.get()
 
@@ -35,7 +35,7 @@ _ADDRESS_ADVICE = {
 
 
 class FailoverReporter:
-    """Handles failover events. ``agent.report.reporter.Reporter`` calls it while holding a lock.
+    """Handles failover events. The ``Reporter`` calls it while holding a lock.
 
     Attributes:
         other_nodes: The latest probe results, for ``Status.other_nodes``.

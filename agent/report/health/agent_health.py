@@ -30,9 +30,9 @@ from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
 from agent.proxy.sync.events import SyncEvent
-from agent.report.agent_status import rfc3339
 from agent.report.http.responses import JSON, Handler
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
+from agent.report.status.document import rfc3339
 
 
 class HealthResponse(NamedTuple):

@@ -12,7 +12,7 @@ from agent.addresses import Family
 from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
-from agent.report.health import HealthState
+from agent.report.health.agent_health import HealthState
 from tests.support.clock import Clock
 from tests.support.decoded import node
 from tests.support.report.health import fail_sync, finish_lists, finish_sync, request_sync

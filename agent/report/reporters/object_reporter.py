@@ -7,8 +7,8 @@ from agent.proxy.state.services import WHOLE_OBJECT
 from agent.proxy.state.store import Oversized
 from agent.proxy.sync import events
 from agent.report.conditions import ProxyCondition
-from agent.report.invalid_objects import InvalidObjects
-from agent.report.outputs import Outputs
+from agent.report.reporters.invalid_objects import InvalidObjects
+from agent.report.reporters.outputs import Outputs
 
 
 class ObjectReporter:

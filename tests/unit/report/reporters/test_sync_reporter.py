@@ -2,7 +2,7 @@
 
 from agent.proxy.cluster.objects import Kind, key_of
 from agent.proxy.cluster.source import Deleted
-from agent.report.agent_status import AgentState
+from agent.report.status.document import AgentState
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, V6, dual, upsert
 from tests.support.report.reporting_harness import ReportingHarness

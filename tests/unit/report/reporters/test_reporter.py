@@ -8,8 +8,8 @@ import pytest
 
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
-from agent.report.agent_status import AgentState
 from agent.report.http.http_server import Listener
+from agent.report.status.document import AgentState
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual, lists, upsert
 from tests.support.report.reporting_harness import ReportingHarness

@@ -7,8 +7,8 @@ import msgspec
 from agent.addresses import Family
 from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.sync.drift import Drift
-from agent.report.agent_status import Status
 from agent.report.checks.findings import Finding
+from agent.report.status.document import Status
 
 #: The reply must fit in a datagram, but a flush can affect tens of thousands of chains.
 _MAX_DRIFT = 200

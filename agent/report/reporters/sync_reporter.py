@@ -14,11 +14,11 @@ from agent.proxy.state.store import Store
 from agent.proxy.sync import events
 from agent.proxy.sync.family_syncer import RuleStatistics, SyncResult
 from agent.proxy.sync.quarantine import QuarantineEntry
-from agent.report.agent_status import MAX_ERROR_CHARS, FamilyStatus, family_remedy, rfc3339
 from agent.report.conditions import ProxyCondition
-from agent.report.health import HealthState
-from agent.report.local_services import LocalServices
-from agent.report.outputs import Outputs
+from agent.report.health.agent_health import HealthState
+from agent.report.reporters.local_services import LocalServices
+from agent.report.reporters.outputs import Outputs
+from agent.report.status.document import MAX_ERROR_CHARS, FamilyStatus, family_remedy, rfc3339
 from agent.text import abbreviate_list
 
 log = logs.get()

@@ -13,7 +13,7 @@ from agent.proxy.cluster.source import (
     WatchEndReason,
     WatchObserver,
 )
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 
 #: If a watch recovers but fails again within this time of the previous failure, both failures are
 #: timed as one continuous problem (a *streak*).

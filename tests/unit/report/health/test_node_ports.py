@@ -10,7 +10,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
-from agent.report.health_check_server import HealthCheckServer, service_health_response
+from agent.report.health.node_ports import HealthCheckServer, service_health_response
 from agent.report.http.http_server import Limits, Listener
 from tests.support.report.serving import ask, free_ports
 from tests.support.threads import running_threads

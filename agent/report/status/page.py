@@ -23,8 +23,8 @@ import msgspec
 from aiohttp import hdrs, web
 
 from agent.linux.subprocess_runner import PYTHON_MODULE, ChildProcess, python_environment
-from agent.report.agent_status import Status
 from agent.report.http.responses import JSON, TEXT, Document, Handler, header, text
+from agent.report.status.document import Status
 
 _TOP = ("/usr/bin/nice", "-n10", *PYTHON_MODULE, "agent", "top")
 #: In a large cluster, reading the endpoints of every idle Service would take seconds.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from agent import logs
 from agent.proxy.cluster.objects import Key, Kind
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress, Refusal
-from agent.report.agent_status import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject, UnservedPart
+from agent.report.status.document import MAX_ERROR_CHARS, MAX_LISTED, InvalidObject, UnservedPart
 
 
 class InvalidObjects:

@@ -21,7 +21,7 @@ from agent.proxy.state.failures import (
     severity,
     take_turns,
 )
-from agent.report.agent_status import QUIET_SECONDS
+from agent.report.status.document import QUIET_SECONDS
 from agent.text import group_by
 
 #: A series is removed after this long without a failure.

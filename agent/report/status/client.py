@@ -5,9 +5,9 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from agent.report.agent_socket import ask_status
-from agent.report.agent_status import Status, status_address
 from agent.report.http.local_http import LocalHttpError, fetch, local_url
+from agent.report.status.agent_socket import ask_status
+from agent.report.status.document import Status, status_address
 
 
 def agent_url(address: str, setting: str) -> str:

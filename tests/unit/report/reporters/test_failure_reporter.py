@@ -16,7 +16,7 @@ from agent.proxy.state.failures import (
 )
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import FailoverChecked, FailuresCounted
-from agent.report.agent_status import rfc3339
+from agent.report.status.document import rfc3339
 from tests.support import decoded
 from tests.support.report.reporting_harness import ReportingHarness
 

@@ -14,10 +14,10 @@ from agent.proxy.state.failures import (
 )
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
-from agent.report.agent_status import QUIET_SECONDS, FailingService, rfc3339, worst_first
-from agent.report.health import HealthState
-from agent.report.outages import Outages, Series
-from agent.report.outputs import Outputs
+from agent.report.health.agent_health import HealthState
+from agent.report.reporters.outages import Outages, Series
+from agent.report.reporters.outputs import Outputs
+from agent.report.status.document import QUIET_SECONDS, FailingService, rfc3339, worst_first
 
 log = logs.get()
 

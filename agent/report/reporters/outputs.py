@@ -5,10 +5,10 @@ from dataclasses import dataclass
 
 from agent.addresses import Family
 from agent.proxy.cluster.event_recorder import NodeEvent
-from agent.report.agent_status import FamilyStatus
 from agent.report.condition_tracker import ConditionTracker
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 from agent.report.service_events import ServiceEvents
+from agent.report.status.document import FamilyStatus
 
 
 @dataclass(frozen=True, kw_only=True)

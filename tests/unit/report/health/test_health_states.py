@@ -19,10 +19,10 @@ from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
-from agent.report.health import HealthState, probe_routes
-from agent.report.health_check_server import HealthCheckServer
+from agent.report.health.agent_health import HealthState, probe_routes
+from agent.report.health.node_ports import HealthCheckServer
 from agent.report.http.http_server import HttpServer
-from agent.report.metrics import Metrics
+from agent.report.metrics.catalog import Metrics
 from tests.support.decoded import node
 from tests.support.report.health import fail_sync, finish_lists, finish_sync, request_sync
 from tests.support.report.serving import free_ports

@@ -18,21 +18,21 @@ from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
 from agent.proxy.sync import events
-from agent.report.agent_status import ActiveCondition, FamilyStatus, Status, rfc3339
 from agent.report.condition_tracker import ConditionTracker
 from agent.report.conditions import ProxyCondition
-from agent.report.failover_reporter import FailoverReporter
-from agent.report.failure_reporter import FailureReporter
-from agent.report.health import HealthState
+from agent.report.health.agent_health import HealthState
 from agent.report.http.http_server import Listener
 from agent.report.journal import Journal
-from agent.report.metrics import Metrics
-from agent.report.node_reporter import NodeReporter
-from agent.report.object_reporter import ObjectReporter
-from agent.report.outputs import Outputs
+from agent.report.metrics.catalog import Metrics
+from agent.report.reporters.failover_reporter import FailoverReporter
+from agent.report.reporters.failure_reporter import FailureReporter
+from agent.report.reporters.node_reporter import NodeReporter
+from agent.report.reporters.object_reporter import ObjectReporter
+from agent.report.reporters.outputs import Outputs
+from agent.report.reporters.sync_reporter import SyncReporter
 from agent.report.service_events import ServiceEvents
-from agent.report.summary import summarize
-from agent.report.sync_reporter import SyncReporter
+from agent.report.status.document import ActiveCondition, FamilyStatus, Status, rfc3339
+from agent.report.status.summary import summarize
 
 log = logs.get()
 

@@ -2,9 +2,9 @@
 
 from agent.failover.conditions import FailoverCondition
 from agent.proxy.sync.events import NodeChanged
-from agent.report.agent_status import AgentState, FamilyStatus
 from agent.report.conditions import ProxyCondition
-from agent.report.summary import summarize
+from agent.report.status.document import AgentState, FamilyStatus
+from agent.report.status.summary import summarize
 from tests.support.report.conditions import active, provoke
 from tests.support.report.reporting_harness import ReportingHarness
 

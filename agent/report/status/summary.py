@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from agent.conditions import Impact, all_conditions
-from agent.report.agent_status import ActiveCondition, AgentState, FamilyStatus
+from agent.report.status.document import ActiveCondition, AgentState, FamilyStatus
 
 
 class Summary(NamedTuple):

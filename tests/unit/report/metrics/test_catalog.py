@@ -12,8 +12,8 @@ from agent.nftables.mode import NftablesMode
 from agent.proxy.cluster.api_errors import StatusError, UnreachableError
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import WatchEndReason
-from agent.report.metrics import Metrics
-from agent.report.watch_metrics import WatchMetrics
+from agent.report.metrics.catalog import Metrics
+from agent.report.metrics.watches import WatchMetrics
 
 V4, V6 = Family.V4, Family.V6
 

@@ -10,7 +10,7 @@ from agent.proxy.state.external_addresses import EXTERNAL_IP, ClosedFamily, Igno
 from agent.proxy.state.services import AddressPolicy, service_ports
 from agent.proxy.state.store import Store
 from agent.proxy.sync.events import ObjectChecked
-from agent.report.status_client import decode
+from agent.report.status.client import decode
 from tests.support.decoded import key, service
 from tests.support.report.reporting_harness import ReportingHarness
 

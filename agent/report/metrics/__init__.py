@@ -1,0 +1,1 @@
+"""The agent's Prometheus metrics, and the handler that serves them."""
