@@ -11,7 +11,7 @@ import pytest
 from agent import __version__
 from agent.build import build_version, commit
 from agent.cli.main import COMMANDS
-from agent.failover.kernel.table import read_template
+from agent.failover.table.reader import read_template
 from e2e.framework.docker import IMAGE, PYTHON_BASE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
 from tests.support.deploy import helm
@@ -126,7 +126,7 @@ def test_image_leaves_out_the_generated_api_classes(docker: Docker) -> None:
 
 
 def test_image_includes_the_failover_rules(docker: Docker) -> None:
-    code = "from agent.failover.kernel.table import read_template; print(read_template())"
+    code = "from agent.failover.table.reader import read_template; print(read_template())"
 
     assert run_in_image(docker, "python", "-c", code).strip() == read_template().strip()
 

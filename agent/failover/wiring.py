@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.failover.conditions import FailoverCondition, conditions_after
-from agent.failover.kernel.detector import DetectorThread
-from agent.failover.kernel.failure_reader import FailureReader
-from agent.failover.kernel.local_ips import LocalIPs
-from agent.failover.kernel.resetter import Resetter, has_raw_sockets
-from agent.failover.kernel.table import fast_open_connections
-from agent.failover.kernel.writer import TableWriter
-from agent.failover.nodes.directory import NodeDirectory
-from agent.failover.nodes.peers import NodePeers
-from agent.failover.nodes.removed_endpoints import RemovedEndpoints
-from agent.failover.reset_policy import ResetPolicy
-from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
-from agent.failover.sets import SetKey
-from agent.failover.table_syncer import TableSyncer
+from agent.failover.counting.failure_reader import FailureReader
+from agent.failover.ejection.detector_thread import DetectorThread
+from agent.failover.ejection.local_ips import LocalIPs
+from agent.failover.ejection.node_directory import NodeDirectory
+from agent.failover.ejection.peers import NodePeers
+from agent.failover.resets.policy import ResetPolicy
+from agent.failover.resets.removed_endpoints import RemovedEndpoints
+from agent.failover.resets.resetter import Resetter, has_raw_sockets
+from agent.failover.table.reader import fast_open_connections
+from agent.failover.table.rules import RECOVERED_COUNTER, RETRIES_COUNTER
+from agent.failover.table.sets import SetKey
+from agent.failover.table.syncer import TableSyncer
+from agent.failover.table.writer import TableWriter
 from agent.linux.nftables_netlink import read_counter
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import Runner

@@ -11,7 +11,7 @@ from unittest import mock
 
 from agent import monotonic
 from agent.__main__ import main
-from agent.failover.nodes import directory
+from agent.failover.ejection import node_directory as directory
 
 SPEED = 200
 

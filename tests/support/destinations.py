@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.addresses import Family
-from agent.failover.nodes.peers import NodePeers
+from agent.failover.ejection.peers import NodePeers
 from agent.proxy.cluster.objects import ANNOTATION_FAILOVER
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.ejection import Ejection

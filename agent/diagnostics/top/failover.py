@@ -6,9 +6,9 @@ A missing table or set counts as empty. A failed netlink request raises KernelEr
 from collections.abc import Collection
 
 from agent.addresses import Family
-from agent.failover import sets
-from agent.failover.kernel.table import read_keys
-from agent.failover.sets import SetKey
+from agent.failover.table import sets
+from agent.failover.table.reader import read_keys
+from agent.failover.table.sets import SetKey
 from agent.report.http.local_http import LocalHttpError
 from agent.report.status.client import decode, fetch_status
 from agent.report.status.document import FailingService

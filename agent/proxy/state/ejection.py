@@ -21,7 +21,7 @@ from agent.proxy.state.topology import ready_or_draining
 class NodeState(enum.Enum):
     """Another node's health, as determined by *probes*: pings or TCP connection attempts.
 
-    See ``agent.failover.node_detector`` for the transitions between states.
+    See ``agent.failover.ejection.state_machine`` for the transitions between states.
     """
 
     #: The node has never replied to a probe, or a firewall now drops probes. It can't be ejected.

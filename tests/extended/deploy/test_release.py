@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from agent import __version__
-from agent.failover.kernel.table import read_template
+from agent.failover.table.reader import read_template
 from tests.support.deploy import helm
 from tests.support.deploy.doc_commands import COMMANDS, INSTALL_PLUGIN, INSTALL_RELEASE
 from tests.support.deploy.guides import build_release, unpack_release
@@ -36,7 +36,7 @@ def test_the_wheel_includes_the_kubectl_plugin(out: Path) -> None:
 
 def test_the_wheel_includes_the_failover_rules(out: Path) -> None:
     with zipfile.ZipFile(out / f"onenth-{__version__}-py3-none-any.whl") as wheel:
-        assert wheel.read("agent/failover/table.nft").decode() == read_template()
+        assert wheel.read("agent/failover/table/table.nft").decode() == read_template()
 
 
 def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:

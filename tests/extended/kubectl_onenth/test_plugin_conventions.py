@@ -36,7 +36,7 @@ WITHOUT_LINUX = """
 import os, select, socket, sys
 class LinuxOnly:
     def find_spec(self, name, path, target=None):
-        modules = "agent.linux.netlink", "agent.failover.kernel", "agent.modes"
+        modules = "agent.linux.netlink", "agent.failover.table", "agent.modes"
         if name in ("iptc", "pyroute2", *modules):
             raise ModuleNotFoundError(name)
 sys.meta_path.insert(0, LinuxOnly())

@@ -12,9 +12,9 @@ import agent.daemon.components
 import agent.proxy.iptables.installed_rules
 import agent.proxy.iptables.mode
 from agent.cli.main import main
-from agent.failover import element_syncer, node_detector
-from agent.failover.kernel import writer as failover_writer
-from agent.failover.nodes import directory as node_directory
+from agent.failover.ejection import node_directory, state_machine
+from agent.failover.table import element_syncer
+from agent.failover.table import writer as failover_writer
 from agent.linux.nft import runner as nft_runner
 from agent.proxy.cluster import api_source
 from agent.proxy.iptables.kernel import backend_choice, iptables, legacy_chains
@@ -59,7 +59,7 @@ def shorten_timeouts() -> None:
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
         (element_syncer, "HOLD_SECONDS", 1),
         (node_directory, "_MAX_BACKOFF_SECONDS", 1.0),
-        (node_detector, "_MAX_UNANSWERED_INTERVAL_SECONDS", 1.0),
+        (state_machine, "_MAX_UNANSWERED_INTERVAL_SECONDS", 1.0),
     ):
         if not hasattr(module, name):
             raise AttributeError(

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from agent.errors import ReadError, RestoreError
-from agent.failover import node_detector
-from agent.failover.table_syncer import TableSyncer
+from agent.failover.ejection import state_machine
+from agent.failover.table.syncer import TableSyncer
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.cluster import api_source, client
 from agent.proxy.cluster.source import ListReplaced, Upserted
@@ -120,7 +120,7 @@ def _forgets_to_repair_failover() -> None:
 
 def _never_restores_nodes() -> None:
     """Never recheck a node that was found unreachable, so its endpoints stay out of rotation."""
-    node_detector._EJECTED_INTERVAL_SECONDS = float("inf")
+    state_machine._EJECTED_INTERVAL_SECONDS = float("inf")
 
 
 @dataclasses.dataclass(frozen=True)

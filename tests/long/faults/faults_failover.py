@@ -19,7 +19,7 @@ from collections.abc import Iterator
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import PORT
-from agent.failover.rules import table_name
+from agent.failover.table.rules import table_name
 from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from tests.long.faults import services
 from tests.long.faults.faults_tables import some_families

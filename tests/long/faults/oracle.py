@@ -18,10 +18,10 @@ from agent import logs
 from agent.addresses import Family
 from agent.diagnostics.render import render_rules
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
-from agent.failover import elements
-from agent.failover import rules as failover_rules
-from agent.failover.kernel.table import FailoverTable, read_template
-from agent.failover.sets import STATIC_SETS
+from agent.failover.table import elements
+from agent.failover.table import rules as failover_rules
+from agent.failover.table.reader import FailoverTable, read_template
+from agent.failover.table.sets import STATIC_SETS
 from agent.linux.nftables_netlink import HOOKS
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner

@@ -26,7 +26,7 @@ import yaml
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS
-from agent.failover.rules import table_name
+from agent.failover.table.rules import table_name
 from agent.proxy.state.node import PRIMARY, NodeSettings
 from tests.long.faults import services
 from tests.long.faults.agent import READ_TIMEOUT

@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from agent.cli.main import main
-from agent.failover.table_syncer import TableSyncer
+from agent.failover.table.syncer import TableSyncer
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.sync.drift import Drift

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover.sets import ALTERNATES, SLOTS
+from agent.failover.table.sets import ALTERNATES, SLOTS
 from tests.support.failover.endpoints import REFUSED, Clients, Endpoint, retransmissions
 from tests.support.failover.failover_cluster import (
     TABLE,

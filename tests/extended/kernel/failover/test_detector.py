@@ -16,9 +16,9 @@ import pytest
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import NetlinkError
-from agent.failover import rules
-from agent.failover.kernel.detector import DetectorThread
-from agent.failover.kernel.table import read_template
+from agent.failover.ejection.detector_thread import DetectorThread
+from agent.failover.table import rules
+from agent.failover.table.reader import read_template
 from agent.linux.netlink import NetlinkSocket
 from agent.proxy.state.ejection import NodeState
 from agent.proxy.state.model import FailoverLevel

@@ -9,7 +9,7 @@ moves only new connections and DNS flows. Level ``full`` also moves established 
 with session affinity.
 
 Each function registered with a ``Scenarios`` object is a test case, and those that share a cluster
-run concurrently. Timing is covered by tests/unit/failover/test_node_detector.py.
+run concurrently. Timing is covered by tests/unit/failover/ejection/test_state_machine.py.
 """
 
 import select
@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from agent.diagnostics.testbed.testbed import CLIENT_IPS
-from agent.failover.kernel.prober import KUBELET_PORT
+from agent.failover.ejection.prober import KUBELET_PORT
 from agent.failover.packets import ACK, SYN, tcp_segment
 from tests.support import objects
 from tests.support.failover.endpoints import Endpoint, address_family, send_packets

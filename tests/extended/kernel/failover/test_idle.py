@@ -14,9 +14,9 @@ import pytest
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import KernelError
-from agent.failover.kernel.detector import DetectorThread
-from agent.failover.kernel.resetter import Resetter
-from agent.failover.kernel.table import ReplyReader
+from agent.failover.ejection.detector_thread import DetectorThread
+from agent.failover.resets.resetter import Resetter
+from agent.failover.table.reader import ReplyReader
 from agent.failover.wiring import FailoverComponents
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner

@@ -12,8 +12,8 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover import rules
-from agent.failover.kernel.table import read_template
+from agent.failover.table import rules
+from agent.failover.table.reader import read_template
 from agent.proxy.state.model import FailoverLevel
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth

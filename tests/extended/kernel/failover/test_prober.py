@@ -12,8 +12,8 @@ from scapy.layers.inet import ICMP, IP
 from structlog.testing import capture_logs
 
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover.kernel.prober import Prober
-from agent.failover.node_detector import ProbeResult
+from agent.failover.ejection.prober import Prober
+from agent.failover.ejection.state_machine import ProbeResult
 from tests.support.failover.endpoints import send_packets
 from tests.support.wait import until
 
@@ -99,7 +99,7 @@ def test_ping_that_this_node_drops_is_inconclusive(namespace: Namespace) -> None
 
 
 def test_probe_whose_sockets_cannot_be_polled_is_inconclusive(namespace: Namespace) -> None:
-    with mock.patch("agent.failover.kernel.prober.select") as select:
+    with mock.patch("agent.failover.ejection.prober.select") as select:
         select.poll().poll.side_effect = OSError(errno.EINVAL, "Invalid argument")
         results = probe_results(namespace, "drop", "127.0.0.1")
     assert results == {"127.0.0.1": ProbeResult.NOT_SENT}

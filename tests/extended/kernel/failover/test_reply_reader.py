@@ -4,7 +4,7 @@ import pytest
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover.kernel.table import ReplyReader
+from agent.failover.table.reader import ReplyReader
 from agent.linux.netlink import NetlinkSocket
 
 

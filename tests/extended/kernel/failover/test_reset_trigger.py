@@ -1,7 +1,7 @@
 """Test sending raw TCP segments on a link where no neighbor replies to ARP."""
 
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover.kernel.resetter import trigger_reset
+from agent.failover.resets.resetter import trigger_reset
 
 LINK_COMMANDS = """\
 link add near up type veth peer name far

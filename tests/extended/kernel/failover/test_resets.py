@@ -13,9 +13,9 @@ from collections.abc import Callable
 import pytest
 
 from agent.addresses import Family
-from agent.failover.kernel.table import ReplyReader
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.failover.rules import RESET_TRIGGER_SEQUENCE
+from agent.failover.table.reader import ReplyReader
+from agent.failover.table.rules import RESET_TRIGGER_SEQUENCE
 from agent.linux import conntrack
 from agent.linux.netlink import NetlinkSocket
 from tests.support.failover.endpoints import PENDING, RESET, Endpoint, retransmissions, send_packets

@@ -24,11 +24,11 @@ from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
 from agent.diagnostics.top.failover import refusing_endpoints
-from agent.failover import elements, rules, sets
-from agent.failover.kernel.table import FailoverTable, read_template
-from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.failover.sets import Element
+from agent.failover.table import elements, rules, sets
+from agent.failover.table.reader import FailoverTable, read_template
+from agent.failover.table.sets import Element
+from agent.failover.table.writer import TableWriter
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.state.model import FailoverLevel

@@ -6,7 +6,7 @@ The cleaner deletes the conntrack entries of SYNs that the removed endpoint hasn
 import pytest
 
 from agent.addresses import Family
-from agent.failover.kernel.table import fast_open_connections
+from agent.failover.table.reader import fast_open_connections
 from agent.linux import conntrack
 from agent.proxy.conntrack.cleaner import UnansweredCleaner
 from tests.support.destinations import IndexedStore

@@ -1,7 +1,7 @@
 """Tests for reading the IP addresses of a node from the kernel."""
 
 from agent.diagnostics.testbed.namespaces import Namespace
-from agent.failover.kernel.local_ips import LocalIPs
+from agent.failover.ejection.local_ips import LocalIPs
 from agent.linux.interface_addresses import list_addresses
 from agent.proxy.kernel_facts import FactsReader
 

@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
-from agent.failover.nodes.directory import NodeDirectory
+from agent.failover.ejection.node_directory import NodeDirectory
 from agent.proxy.cluster.api_source import ApiSource
 from agent.proxy.cluster.client import Client, make_client
 from agent.proxy.cluster.objects import LABEL_PROXY_NAME, Kind

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from agent.failover.nodes.directory import NodeDirectory
+from agent.failover.ejection.node_directory import NodeDirectory
 from agent.proxy.cluster.client import make_client
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.fakes.handler import Request
@@ -32,7 +32,7 @@ def _directory(
 
     Its initial backoff is shortened to speed up the tests.
     """
-    monkeypatch.setattr("agent.failover.nodes.directory._MIN_BACKOFF_SECONDS", 0.05)
+    monkeypatch.setattr("agent.failover.ejection.node_directory._MIN_BACKOFF_SECONDS", 0.05)
     directory = NodeDirectory(make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server))))
     directory.start()
     directory.look_up("here")
@@ -113,7 +113,7 @@ def test_failures_keep_the_addresses_and_are_logged_once(
 @pytest.fixture(name="fast_rounds")
 def _fast_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cap the delay between rounds of lookups at 0.05 s."""
-    monkeypatch.setattr("agent.failover.nodes.directory._MAX_BACKOFF_SECONDS", 0.05)
+    monkeypatch.setattr("agent.failover.ejection.node_directory._MAX_BACKOFF_SECONDS", 0.05)
 
 
 def is_full_list(request: Request) -> bool:
@@ -261,7 +261,7 @@ class Simulation:
             return now > seconds
 
         clock = SimpleNamespace(monotonic=lambda: now + 100)
-        self._monkeypatch.setattr("agent.failover.nodes.directory.time", clock)
+        self._monkeypatch.setattr("agent.failover.ejection.node_directory.time", clock)
         self._monkeypatch.setattr(directory._stopping, "wait", wait)
         self._monkeypatch.setattr(directory._woken, "wait", lambda t=0: wait(t, is_idle=True))
         directory._run(self._client)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from agent.addresses import Family
-from agent.failover.elements import all_elements
-from agent.failover.nodes.endpoints import NodeEndpoints
+from agent.failover.ejection.node_endpoints import NodeEndpoints
+from agent.failover.table.elements import all_elements
 from agent.nftables.rules.table_content import DesiredTable
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.state.algorithms import AlgorithmPolicy

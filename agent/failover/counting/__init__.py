@@ -1,0 +1,1 @@
+"""Count each Service port's failed connections."""

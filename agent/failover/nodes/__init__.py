@@ -1,1 +1,0 @@
-"""Which other nodes host endpoints, and at which addresses they can be probed."""

@@ -1,0 +1,1 @@
+"""Reset established connections to dead endpoints."""
