@@ -80,6 +80,7 @@ class NftablesRules:
         keys = (
             key
             for table, names in _VERDICT_MAPS.items()
+            if has_table(family, table)
             for name in names
             for key in nftables_netlink.set_keys(family, table, name)
         )
@@ -118,7 +119,8 @@ class NftablesRules:
         clean up only one iptables backend (``legacy`` or ``nft``), so in that case this method does
         nothing and returns an empty list.
         """
-        if backend is not None:
+        names = (*_PROXIES, GUARD_TABLE)  # looking them up raises if a privilege is missing
+        if backend or not any(has_table(family, name) for family in Family for name in names):
             return []
         results = []
         for family in Family:
