@@ -160,6 +160,7 @@ class Components:
             node=NodeTracker(
                 store=store, settings=node.settings, facts=node.kernel_facts, report=self._publish
             ),
+            queued=self._events.batch,
             report=self._publish,
             clock=time.monotonic,
         )
@@ -171,7 +172,7 @@ class Components:
             family=family, settings=self._node.settings, info=NodeInfo(), facts=facts
         )
         runner = CancellableRunner(signals, self.watchdog.record_progress)
-        measure = functools.partial(self._transaction, family)
+        measure = functools.partial(self.reporting.transaction, family)
         syncer = mode.syncer(node, runner, measure, self._ruleset)
         self._cleanups.callback(syncer.close)
         periods = SyncPeriods(config.min_sync_period, config.sync_period, mode.sync_cpu_factor)
@@ -190,10 +191,6 @@ class Components:
             report=self._publish,
             clock=time.monotonic,
         )
-
-    def _transaction(self, family: Family, text: str) -> contextlib.AbstractContextManager[None]:
-        self.controller.give_way(self._events.batch())
-        return self.reporting.transaction(family, text)
 
     def _make_kernel_check(self) -> KernelCheck:
         settings = self._node.settings

@@ -134,7 +134,12 @@ class InProcessController:
             store=store, settings=_SETTINGS, facts=lambda _family: _FACTS, report=self._report
         )
         self.controller = Controller(
-            store=store, families=[family], node=node, report=self._report, clock=time.monotonic
+            queued=tuple,
+            store=store,
+            families=[family],
+            node=node,
+            report=self._report,
+            clock=time.monotonic,
         )
 
     def _report(self, event: SyncEvent) -> None:

@@ -46,6 +46,7 @@ class Controller:
     The main loop passes each queued event to ``handle``, and then calls ``step``.
 
     Attributes:
+        queued: Takes the events that are waiting, which a long sync applies when it pauses.
         report: Publishes an event to observers such as logging, metrics and failover.
         clock: Returns monotonic time in seconds.
     """
@@ -53,6 +54,7 @@ class Controller:
     store: Store
     families: Sequence[FamilyLoop]
     node: NodeTracker
+    queued: Callable[[], Iterable[Event | events.WorkerEvent]]
     report: ReportEvent
     clock: Callable[[], float]
 
@@ -63,6 +65,8 @@ class Controller:
         self._turn: FamilyLoop | None = None  # the family that ``step`` is running
         self._turn_ends_at = math.inf
         self._is_node_outdated = False
+        for family in self.families:
+            family.syncer.writer.pause = self._pause
 
     @property
     def ready(self) -> bool:
@@ -98,8 +102,8 @@ class Controller:
         finally:
             self._turn, self._turn_ends_at = None, math.inf
 
-    def give_way(self, queued: Iterable[Event | events.WorkerEvent]) -> None:
-        """Call before each transaction. If the sync is long, apply events and run the other family.
+    def _pause(self) -> None:
+        """If the running sync is long, apply events and run the other family before it goes on.
 
         The paused sync has already compiled its rules, so the events only affect its successor.
         """
@@ -113,7 +117,7 @@ class Controller:
             return
 
         self._turn_ends_at = math.inf
-        for event in queued:
+        for event in self.queued():
             self.handle(event)
         for other in others:
             other.sync_if_due()

@@ -1,6 +1,5 @@
 """Run the agent's sync controller against in-memory iptables, with a manually advanced clock."""
 
-import contextlib
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -123,6 +122,7 @@ class ControllerHarness:
         self.controller = Controller(
             store=self.store,
             families=list(self.families.values()),
+            queued=self._take_queued,
             node=NodeTracker(
                 store=self.store,
                 settings=self.settings,
@@ -145,9 +145,7 @@ class ControllerHarness:
         return FamilyLoop(
             name=family,
             store=self.store,
-            syncer=IptablesSyncer(
-                RuleSet(view, self._layout), self.kernels[family], clock, measure=self._transaction
-            ),
+            syncer=IptablesSyncer(RuleSet(view, self._layout), self.kernels[family], clock),
             scheduler=SyncScheduler(self.periods, clock),
             triggers=PendingTriggerTimes(EPOCH),
             takeover=Takeover(self.leftovers[family]),
@@ -156,10 +154,6 @@ class ControllerHarness:
             report=self.publish,
             clock=clock,
         )
-
-    def _transaction(self, _text: str) -> contextlib.AbstractContextManager[None]:
-        self.controller.give_way(self._take_queued())
-        return contextlib.nullcontext()
 
     def _take_queued(self) -> Iterator[Event | WorkerEvent]:
         while self.queued:
