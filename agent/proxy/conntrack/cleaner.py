@@ -23,7 +23,7 @@ from agent.linux import conntrack
 from agent.linux.conntrack import ConntrackEntry
 from agent.linux.worker import Worker, retry_seconds
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
-from agent.proxy.sync.events import DestinationsChanged, SyncEvent
+from agent.proxy.sync.events import DestinationsChanged, Gap, SyncEvent
 
 #: Called after each scan with the IP family, its duration in seconds and the entries deleted.
 Measure = Callable[[Family, float, int], None]
@@ -43,8 +43,8 @@ class Cleaner(Worker):
     """Scans the conntrack table of the network namespace in which its thread was started."""
 
     cpu_share = 0.5
-    #: Whether to scan whenever another program may have removed the rules for a moment.
-    _checks_disturbances = False
+    #: The least gap in the rules that calls for a scan, even if no Service has changed.
+    _min_gap = Gap.KNOWN
 
     def __init__(self, name: str, measure: Measure) -> None:
         super().__init__(name, _FAILURE_EVENT)
@@ -59,7 +59,7 @@ class Cleaner(Worker):
         if not isinstance(event, DestinationsChanged):
             return
         changes = list(filter(self._is_relevant, event.changes))
-        if changes or event.is_restored or (event.is_disturbed and self._checks_disturbances):
+        if changes or event.gap >= self._min_gap:
             with self._lock:
                 self._pending[event.family].append(event._replace(changes=changes))
                 self._retries = 0
@@ -131,7 +131,7 @@ class UntranslatedCleaner(Cleaner):
     would stay with that server for as long as the client keeps sending.
     """
 
-    _checks_disturbances = True
+    _min_gap = Gap.SUSPECTED
 
     def __init__(self, measure: Measure) -> None:
         super().__init__("conntrack-untranslated", measure)
@@ -156,7 +156,7 @@ class UntranslatedCleaner(Cleaner):
         if not current.services():
             return
         entries = conntrack.unanswered_without_dnat(family)
-        if any(event.is_disturbed for event in events):
+        if any(event.gap is Gap.SUSPECTED for event in events):
             answered = filter(has_endpoints, conntrack.answered_udp_without_dnat(family))
             entries = itertools.chain(entries, answered)
         yield from itertools.batched(

@@ -18,7 +18,7 @@ from agent.proxy.cluster.objects import Key
 from agent.proxy.conntrack.cleaner import Cleaner, Measure, with_protocol, works_without_dnat
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
 from agent.proxy.state.model import FailoverLevel, ServicePort
-from agent.proxy.sync.events import DestinationsChanged, NodeConfigChanged, SyncEvent
+from agent.proxy.sync.events import DestinationsChanged, Gap, NodeConfigChanged, SyncEvent
 
 _DNS_PORT = 53
 
@@ -63,7 +63,7 @@ class UdpCleaner(Cleaner):
     ) -> Iterator[Sequence[ConntrackEntry]]:
         changes = [change for event in events for change in event.changes]
         former = _FormerAddresses(changes, events)
-        is_after_repair = any(event.is_repair for event in events)
+        gap = max(event.gap for event in events)
         firewall = _Firewall(family, self._node_ip.get(family, ""))
 
         def is_stale(entry: ConntrackEntry) -> bool:
@@ -83,7 +83,7 @@ class UdpCleaner(Cleaner):
                 destination = current.at("udp", ("", port)) or destination
             if destination.serves(entry.endpoint):
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
-                is_stuck = is_after_repair and _lacks_snat(entry, destination)
+                is_stuck = gap is Gap.REPAIRED and _lacks_snat(entry, destination)
                 return is_ejected or is_stuck or firewall.denies(entry, destination.port)
             if is_translated:
                 return conntrack.is_in_default_zone(entry) or former.had_endpoint(entry)
@@ -92,7 +92,7 @@ class UdpCleaner(Cleaner):
         if not (current.services() or former):
             return
         # After a failure, the changes may be incomplete.
-        if self.is_failing(family.value) or any(event.is_restored for event in events):
+        if self.is_failing(family.value) or gap >= Gap.KNOWN:
             flows = conntrack.connections(family, "udp")
         else:
             flows = self._affected_flows(family, changes)

@@ -4,6 +4,7 @@ Logging, metrics, health checks, conntrack cleanup and failover all observe them
 in ``agent.daemon.components``.
 """
 
+import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
@@ -177,22 +178,29 @@ class DestinationsChanging(NamedTuple):
     changes: Sequence[DestinationChange]
 
 
+class Gap(enum.IntEnum):
+    """Whether rules may have been missing for a time, which lets new flows bypass DNAT."""
+
+    NONE = enum.auto()
+    #: Another program may have removed the rules and put them back, which leaves no drift.
+    SUSPECTED = enum.auto()
+    #: Rules may have been missing until this sync. Also used when a node port IP is added or goes
+    #: away, since any flow may then be stale.
+    KNOWN = enum.auto()
+    #: Like ``KNOWN``, and this sync has reverted another program's change.
+    REPAIRED = enum.auto()
+
+
 class DestinationsChanged(NamedTuple):
-    """A sync has applied ``changes``, node port IPs have changed, or ``is_disturbed`` is set."""
+    """A sync has applied ``changes``, or there may have been a ``gap`` in the rules."""
 
     family: Family
     destinations: Destinations
     changes: Sequence[DestinationChange]
-    #: Whether rules may have been missing until this sync, which lets new flows bypass DNAT. Also
-    #: set when a node port IP is added or goes away, since any flow may then be stale.
-    is_restored: bool = False
-    #: Whether another program may have removed the rules and put them back, which leaves no drift.
-    is_disturbed: bool = False
-    #: The UDP addresses that no Service has, and whose old rules have just been removed. Implies
-    #: ``is_restored``.
+    gap: Gap = Gap.NONE
+    #: The UDP addresses that no Service has, and whose old rules have just been removed. If there
+    #: are any, the gap is at least ``KNOWN``.
     abandoned: frozenset[SocketAddress] = frozenset()
-    #: Whether this sync has reverted another program's change. Implies ``is_restored``.
-    is_repair: bool = False
 
 
 class NodesProbed(NamedTuple):

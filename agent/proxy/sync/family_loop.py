@@ -15,6 +15,7 @@ from agent.proxy.state.health_check_ports import HealthCheckPortState
 from agent.proxy.state.store import Store
 from agent.proxy.sync import events
 from agent.proxy.sync.drift import Drift
+from agent.proxy.sync.events import Gap
 from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.proxy.sync.scheduler import SyncScheduler
 from agent.proxy.sync.takeover import ConflictDetector, Takeover
@@ -117,9 +118,7 @@ class FamilyLoop:
         if ips != before and self.is_synced:  # otherwise, the first sync reports the IPs
             # Flows to a new IP have bypassed its node ports, and those to a former IP still use
             # them, so all flows need checking.
-            self.report(
-                events.DestinationsChanged(self.name, self.destinations, (), is_restored=True)
-            )
+            self.report(events.DestinationsChanged(self.name, self.destinations, (), Gap.KNOWN))
 
     def _report_request(self) -> None:
         self.report(events.SyncRequested(self.name, self.store.has_services(self.name)))
@@ -165,7 +164,8 @@ class FamilyLoop:
 
         if is_first:
             self._first_abandoned = self._abandoned
-        self._publish_destinations(pending, is_full=full, is_repair=is_repair)
+        gap = Gap.KNOWN if full else Gap.NONE
+        self._publish_destinations(pending, Gap.REPAIRED if is_repair else gap)
         seconds = self.clock() - started
         changed = [change.service for change in pending.changes]
         triggers = self.triggers.take(trigger_count)
@@ -184,29 +184,21 @@ class FamilyLoop:
             {address for port in udp_ports for address in port.socket_addresses}
         )
 
-    def _publish_destinations(
-        self, pending: PendingChanges, *, is_full: bool, is_repair: bool
-    ) -> None:
+    def _publish_destinations(self, pending: PendingChanges, gap: Gap) -> None:
         """Pass the new endpoints to conntrack cleanup and failover, once they are in the rules.
 
         If a UDP flow's conntrack entry were deleted any earlier, the old rules could send the flow
         to the removed endpoint again.
         """
         quarantined = frozenset(self.syncer.quarantine.entries)
-        is_restored = is_full or is_repair or not self.destinations.quarantined <= quarantined
+        if self.destinations.quarantined - quarantined:
+            gap = max(gap, Gap.KNOWN)
         changes = self.destinations.apply(pending)
         self.destinations.quarantined = quarantined
         self._has_begun_ejecting = False
         abandoned, self._abandoned = self._abandoned, frozenset()
         self.report(
-            events.DestinationsChanged(
-                self.name,
-                self.destinations,
-                changes,
-                is_restored,
-                abandoned=abandoned,
-                is_repair=is_repair,
-            )
+            events.DestinationsChanged(self.name, self.destinations, changes, gap, abandoned)
         )
 
     def _publish_health_ports(self) -> None:
@@ -229,9 +221,7 @@ class FamilyLoop:
         commits = self.foreign_commits()
         if self.can_check and (commits is None or commits != self._commits_seen):
             self._commits_seen = commits
-            self.report(
-                events.DestinationsChanged(self.name, self.destinations, (), is_disturbed=True)
-            )
+            self.report(events.DestinationsChanged(self.name, self.destinations, (), Gap.SUSPECTED))
 
     def _poll(self) -> None:
         started = self.clock()
@@ -280,9 +270,7 @@ class FamilyLoop:
         if self._take_over() and (abandoned := self._first_abandoned):
             # Until now, the previous rules have recreated any flows that were deleted.
             self.report(
-                events.DestinationsChanged(
-                    self.name, self.destinations, (), is_restored=True, abandoned=abandoned
-                )
+                events.DestinationsChanged(self.name, self.destinations, (), Gap.KNOWN, abandoned)
             )
         returned = self.takeover.returned
         if self._conflict.update(returned=bool(returned)):

@@ -11,7 +11,7 @@ from agent.errors import KernelError
 from agent.linux import conntrack
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import NodeConfigChanged
+from agent.proxy.sync.events import Gap, NodeConfigChanged
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
 from tests.support.netns.running import add_flows, flows
@@ -130,7 +130,7 @@ def test_a_port_that_changes_to_tcp_loses_its_flows(node: Node) -> None:
 
 
 def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: Node) -> None:
-    first_sync = node.services.put(A, protocol="TCP")._replace(is_restored=True)
+    first_sync = node.services.put(A, protocol="TCP")._replace(gap=Gap.KNOWN)
     node.cleaner.observe(first_sync)
 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
@@ -146,7 +146,7 @@ def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: 
 )
 def test_flows_to_a_node_port_are_kept_only_on_ips_that_serve_it(node, ip, node_ips, is_kept):
     node.services.destinations.node_ips = frozenset(node_ips)
-    node.cleaner.observe(node.services.put(A, protocol="UDP", **EXPOSED)._replace(is_restored=True))
+    node.cleaner.observe(node.services.put(A, protocol="UDP", **EXPOSED)._replace(gap=Gap.KNOWN))
 
     assert node.keeps(((ip, 30080), (A, 8080))) is is_kept
 

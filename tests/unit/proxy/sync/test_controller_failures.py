@@ -17,6 +17,7 @@ from agent.proxy.sync.events import (
     Audited,
     AuditFailed,
     DestinationsChanged,
+    Gap,
     HealthPortsChanged,
     Synced,
     SyncFailed,
@@ -287,9 +288,9 @@ def test_new_node_address_causes_a_conntrack_cleanup() -> None:
     harness.facts = KernelFacts(addresses=(*harness.facts.addresses, "192.0.2.77/24"))
     harness.later(30)
     harness.later(30)
-    ((family, _, _, is_restored, *_),) = harness.notes.of(DestinationsChanged)
+    ((family, _, _, gap, _),) = harness.notes.of(DestinationsChanged)
 
-    assert (family, is_restored) == (V4, True)
+    assert (family, gap) == (V4, Gap.KNOWN)
     assert harness.restores() == restores
 
 

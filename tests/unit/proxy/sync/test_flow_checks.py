@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from agent.errors import ReadError
-from agent.proxy.sync.events import DestinationsChanged
+from agent.proxy.sync.events import DestinationsChanged, Gap
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness
 
@@ -27,7 +27,7 @@ def test_flows_are_checked_in_each_period_in_which_another_program_may_have_writ
     for _ in range(3):
         harness.later(30)
 
-    assert sum(event.is_disturbed for event in reported(harness)) == checks
+    assert sum(event.gap is Gap.SUSPECTED for event in reported(harness)) == checks
 
 
 def test_addresses_that_a_failed_first_sync_removed_are_still_reported():
@@ -61,4 +61,4 @@ def test_all_flows_are_checked_when_an_ip_stops_serving_node_ports():
     harness.families[V4].set_node_port_ips(frozenset(["192.0.2.2", "192.0.2.3"]))
     harness.families[V4].set_node_port_ips(frozenset(["192.0.2.2"]))
 
-    assert reported(harness)[-1].is_restored
+    assert reported(harness)[-1].gap >= Gap.KNOWN
