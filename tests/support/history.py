@@ -9,10 +9,13 @@ import pytest
 from tests.support import programs
 from tests.support.paths import ROOT
 
+#: Version 0.2.0.
+RELEASE = "d592bfe1"
 #: Add a commit when users have stored something that none of these writes.
 EARLIER_COMMITS = (
     "1aa77137",  # the configuration file, Helm values, labels, annotations and kernel rules
     "542eec94",  # kernel rules with write stamps
+    RELEASE,  # IP sets, failure counters, the trace table, and values for an init container
 )
 
 

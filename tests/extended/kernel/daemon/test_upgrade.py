@@ -22,7 +22,7 @@ from tests.extended.kernel.migration.takeover import (
 )
 from tests.extended.kernel.proxy.loopback import route_client_loopback_to_node
 from tests.support.deploy import helm
-from tests.support.history import EARLIER_COMMITS, check_out
+from tests.support.history import EARLIER_COMMITS, RELEASE, check_out
 from tests.support.netns.connections import DialTarget, dial, no_connection_fails
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import (
@@ -40,6 +40,7 @@ from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
 
 STICKY, DNS, DELETED = "10.97.1.1", "10.97.1.2", "10.97.1.3"
+RESTRICTED = "10.97.1.4"
 STICKY_CLIENTS = [f"192.168.0.{number}" for number in range(100, 120)]
 UDP_FLOWS = 20
 
@@ -82,16 +83,25 @@ class Node(contextlib.ExitStack):
             ports = [{"name": "", "port": TARGET, "protocol": "UDP"}]
             self.api.put(obj, endpoint_slice(name, *pods, ports=ports))
 
+    def put_restricted_service(self) -> None:
+        """Add a host network pod behind source ranges, whose rules differ in each version."""
+        ip = NODE_IPS[0]
+        self.api.put(
+            service("restricted", RESTRICTED, type="LoadBalancer", ports=[port(TARGET)],
+                    ingress=[ip], loadBalancerSourceRanges=["192.168.0.0/24"]),
+            endpoint_slice("restricted", endpoint(ip)),
+        )  # fmt: skip
+
     def move_settings_to_a_file(self) -> None:
         """Have the earlier commit write its complete configuration, and use only that file."""
         file = self.directory / "config.yaml"
-        self._run(self.old_tree, "run", f"--write-config-to={file}")
+        self.run(self.old_tree, "run", f"--write-config-to={file}")
         self.values |= {"clusterCIDR": "", "settings": {"ONENTH_CONFIG": str(file)}}
 
     def start(self, tree: Path) -> RunningAgent:
         """Run a tree's agent and any init container, as its chart configures them."""
         if tree != ROOT:
-            self._run(tree, "init")
+            self.run(tree, "init")
         agent = RunningAgent(
             self.testbed.node, self.directory, self.api, backend="", node="",
             environment=self._environment(tree), new_interpreter=True, allow_external_ips=False,
@@ -109,7 +119,8 @@ class Node(contextlib.ExitStack):
         rendered = helm.objects(yaml.safe_dump(self.values), tree / "deploy/chart")
         return helm.environment(rendered) | {"PYTHONPATH": str(tree)}
 
-    def _run(self, tree: Path, *arguments: str) -> None:
+    def run(self, tree: Path, *arguments: str) -> None:
+        """Run one of a tree's commands, as in the agent's container."""
         variables = [f"{name}={value}" for name, value in self._environment(tree).items()]
         onenth = [sys.executable, "-m", "agent", *arguments]
         self.testbed.node.run(["env", f"--chdir={tree}", *variables, *onenth])
@@ -121,11 +132,25 @@ class Node(contextlib.ExitStack):
         calls = {ip: DialTarget(STICKY, 80, source=ip) for ip in STICKY_CLIENTS}
         return dial(self.testbed.client, calls)
 
+    def empty_recent_lists(self) -> None:
+        """Leave only the IP sets to remember the sticky clients, as if 100 others had called."""
+        script = 'for list in /proc/net/xt_recent/*; do echo / >"$list"; done'
+        self.testbed.node.run(["sh", "-ec", script])
+
     def open_udp_flow(self, ip: str) -> socket.socket:
         sock = self.testbed.client.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
         self.enter_context(sock).settimeout(DEADLINE)
         sock.connect((ip, 53))
         return sock
+
+    def has_trace_table(self) -> bool:
+        return "onenth-trace" in self.testbed.node.run(["nft", "list", "tables"]).stdout
+
+    def unused_sets(self) -> list[str]:
+        """Return the IP sets that no rule names. Only IPv4 Services have session affinity."""
+        node = self.testbed.node
+        rules = str(tables(node, self.backend, "IPv4"))
+        return [name for name in node.call(sets_and_interfaces)[0] if name not in rules]
 
     def kernel_state(self) -> dict[str, object]:
         """Return the rules, and the names of the IP sets and of the failover table's objects."""
@@ -153,7 +178,9 @@ def _node(tmp_path: Path, commit: str, backend: str) -> Iterator[Node]:
 @pytest.mark.parametrize(
     ("backend", "has_file"), [("nft", True), ("legacy", False), (NFTABLES, True)]
 )
-def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(node: Node, *, has_file: bool) -> None:
+def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(
+    node: Node, commit: str, *, has_file: bool
+) -> None:
     if has_file:
         node.move_settings_to_a_file()
     old = node.start(node.old_tree)
@@ -163,6 +190,8 @@ def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(node: Node, *, has_
 
     with no_connection_fails(node.testbed, (A, 80), (B, 80), (NODE_IPS[0], NODE_PORT)):
         old.stop()
+        if commit == RELEASE and node.backend != NFTABLES:
+            node.empty_recent_lists()
         node.start(ROOT).wait_ready()
 
     assert node.sticky_pods() == sticky_pods
@@ -172,9 +201,13 @@ def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(node: Node, *, has_
 
 @pytest.mark.parametrize("commit", EARLIER_COMMITS)
 @pytest.mark.parametrize("backend", ["nft", NFTABLES])
-def test_an_upgrade_keeps_nothing_stale(node: Node) -> None:
+def test_an_upgrade_keeps_nothing_stale(node: Node, commit: str) -> None:
     """A Service and a sticky endpoint go away between the two agents."""
+    node.put_restricted_service()
     old = node.start(node.old_tree)
+    if commit == RELEASE:
+        node.run(node.old_tree, "explain", f"{A}:80", "--connect", "--from=node")
+        assert node.has_trace_table()
     responder(node.open_udp_flow(DELETED))
     node.sticky_pods()
     old.stop()
@@ -184,6 +217,8 @@ def test_an_upgrade_keeps_nothing_stale(node: Node) -> None:
     new = node.start(ROOT)
     new.wait_ready()
     until(lambda: not flows(node.testbed.node, "--orig-dst", DELETED))
+    # These go in the background, and an unused IP set only after a grace period.
+    until(lambda: not node.has_trace_table() and not node.unused_sets())
     new.stop()
     upgraded = node.kernel_state()
 
@@ -193,10 +228,10 @@ def test_an_upgrade_keeps_nothing_stale(node: Node) -> None:
     assert upgraded == node.kernel_state()
 
 
-@pytest.mark.parametrize("commit", EARLIER_COMMITS)
+@pytest.mark.parametrize("commit", [commit for commit in EARLIER_COMMITS if commit != RELEASE])
 @pytest.mark.parametrize("backend", ["nft"])
 def test_route_localnet_stays_on_and_guarded(node: Node) -> None:
-    """The earlier commits turn it on by default in iptables mode, and others may rely on it."""
+    """Before 0.2.0, it was on by default in iptables mode, and others may rely on it."""
     testbed = node.testbed
     node.start(node.old_tree).stop()
     route_client_loopback_to_node(testbed)
