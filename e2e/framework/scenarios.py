@@ -51,7 +51,7 @@ KIND_SCENARIOS = {
         forward kubectl port-forward * => <html
         restart_container
         host * logs $POD --previous => synced
-        host * logs $POD --all-containers *
+        host * logs $POD --tail=5
         search * logs $POD | grep -v * => ^(?!.*"info")
         shell kubectl delete -k deploy/overlays/kind
         agents 0

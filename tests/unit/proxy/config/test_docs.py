@@ -122,7 +122,9 @@ def _markdown(text: str) -> str:
     """Convert Click help to Markdown, moving its ``Example:`` lines to a code block at the end."""
     paragraphs = [part.removeprefix("\b\n") for part in inspect.cleandoc(text).split("\n\n")]
     examples = re.findall(r"^ *Example: (.*)", text, re.MULTILINE)
-    prose = [" ".join(part.split()) for part in paragraphs if not part.startswith("Example: ")]
+    # The page's introduction says once which commands accept the agent's settings.
+    omitted = ("Example: ", "This command also accepts every 'onenth run' option.")
+    prose = [" ".join(part.split()) for part in paragraphs if not part.startswith(omitted)]
     code = "\n".join(f"$ {line}" for line in examples)
     return "\n\n".join([*prose, *([f"```console\n{code}\n```"] if code else [])])
 
