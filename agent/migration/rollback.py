@@ -13,13 +13,14 @@ import itertools
 import time
 from collections.abc import Callable, Sequence
 
+from prometheus_client.parser import text_string_to_metric_families
+
 from agent.addresses import Family
 from agent.errors import HostError, KernelError, PrivilegeError
 from agent.linux import conntrack, sysctl
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.migration.cleanup import find_kept_guard, merge_results
-from agent.migration.kube_proxy_process import KubeProxyMode
-from agent.migration.kube_proxy_status import read_kube_proxy_status
+from agent.migration.kube_proxy_process import KubeProxyMode, MetricsServer
 from agent.migration.leftovers import list_own_table
 from agent.modes import installed_rules
 from agent.proxy.installed_rules import InstalledRules
@@ -30,6 +31,8 @@ from agent.report.status.agent_socket import agent_is_running
 from agent.text import pluralize
 
 _POLL_INTERVAL_SECONDS = 0.5
+#: kube-proxy sets this gauge at the end of each successful sync (pkg/proxy/*/proxier.go).
+_LAST_SYNC_METRIC = "kubeproxy_sync_proxy_rules_last_timestamp_seconds"
 
 
 class KubeProxyNotReadyError(Exception):
@@ -70,18 +73,25 @@ def _require_kube_proxy(metrics_port: int) -> str:
     """
     if agent_is_running():
         raise KubeProxyNotReadyError("the onenth agent is still running")
-    status = read_kube_proxy_status(metrics_port)
-    if not status.synced:
+
+    # Only kube-proxy's metrics prove a sync. Rules outlive the process that wrote them, and onenth
+    # writes the same iptables chains. ``/healthz`` returns 200 even before the first sync.
+    server = MetricsServer(metrics_port)
+    mode = server.proxy_mode()
+    metrics = server.get("/metrics")
+    if "\nonenth_build_info" in metrics:
+        raise KubeProxyNotReadyError(f"the server at {server.url} is not kube-proxy")
+    if not (synced := synced_families(metrics)):
         raise KubeProxyNotReadyError("kube-proxy has not finished its first sync")
 
     # Check that kube-proxy's rules are really in the kernel, because the agent may have deleted
     # them before it stopped. If kube-proxy is in iptables or IPVS mode, settle for rules that
     # either proxy could have written (Proxy.EITHER), since both use a KUBE-SERVICES chain.
-    expected_owner = Proxy.KUBE_PROXY if status.mode == KubeProxyMode.NFTABLES else Proxy.EITHER
+    expected_owner = Proxy.KUBE_PROXY if mode == KubeProxyMode.NFTABLES else Proxy.EITHER
     modes = installed_rules(SubprocessRunner())
     for family in Family:
         owners = {owner for rules in modes for owner in _rule_owners(rules, family)}
-        if family in status.synced and expected_owner in owners:
+        if family in synced and expected_owner in owners:
             continue
         # kube-proxy skips IPv6 on a node that has it turned off, even in a dual-stack cluster.
         if family is Family.V6 and sysctl.read_int("net/ipv6/conf/all/disable_ipv6"):
@@ -90,7 +100,22 @@ def _require_kube_proxy(metrics_port: int) -> str:
         # sync the unused family.
         if owners and any(rules.installed_services(family).destinations for rules in modes):
             raise KubeProxyNotReadyError(f"kube-proxy has not written its {family.value} rules")
-    return status.mode
+    return mode
+
+
+def synced_families(metrics: str) -> frozenset[Family]:
+    """Return the IP families with a nonzero last sync time, given kube-proxy's ``/metrics``.
+
+    Older versions have a single gauge without an ``ip_family`` label, which counts for both.
+    """
+    lines = (line for line in metrics.splitlines() if line.startswith(_LAST_SYNC_METRIC))
+    labels = {
+        sample.labels.get("ip_family")
+        for metric in text_string_to_metric_families("\n".join(lines))
+        for sample in metric.samples
+        if sample.value > 0
+    }
+    return frozenset(family for family in Family if family.value in labels or None in labels)
 
 
 def _rule_owners(rules: InstalledRules, family: Family) -> set[Proxy]:

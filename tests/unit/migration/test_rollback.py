@@ -3,7 +3,7 @@
 import pytest
 
 from agent.addresses import Family
-from agent.migration.kube_proxy_status import synced_families
+from agent.migration.rollback import synced_families
 
 
 @pytest.mark.parametrize(
