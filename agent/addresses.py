@@ -19,6 +19,7 @@ import msgspec
 
 #: The transport protocols, with their IANA protocol numbers.
 PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
+PROTOCOL_NAMES = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 #: ``(protocol, IP, port)``, with protocol ``tcp``, ``udp`` or ``sctp``. A node port's IP is "".
 SocketAddress = tuple[str, str, int]
 

@@ -15,18 +15,18 @@ from typing import NamedTuple
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
 from agent.addresses import Family
-from agent.errors import KernelError, NetlinkError, as_kernel_error, error_from_errno
+from agent.errors import KernelError, NetlinkError, as_kernel_error
 from agent.linux.netlink import (
     FAMILIES,
     NetlinkSocket,
     attribute,
+    decode_string,
     messages,
     nested_values,
     string,
     value,
     values,
 )
-from agent.linux.nftables_netlink import decode_string
 
 #: The errors for a set that a rule uses, or that another program is listing.
 BUSY_ERRORS = (ipset.IPSET_ERR_BUSY, errno.EBUSY)
@@ -83,14 +83,11 @@ def names() -> list[str]:
 
 def existing(candidates: Sequence[str]) -> list[str]:
     """Return those of a few names that sets have. Unlike ``names``, this reads no other set."""
-    action = "looking up IP sets"
     if not _may_have_sets():
         return []
     with NetlinkSocket() as channel:
         bodies = [_PROTOCOL + string(_NAME, name) for name in candidates]
-        replies, errors = channel.query_batch(action, 0, _HEADER, bodies)
-    if failures := set(errors) - {errno.ENOENT}:
-        raise error_from_errno(action, failures.pop())
+        replies = channel.look_up("looking up IP sets", 0, _HEADER, bodies)
     return [decode_string(value(reply, _NAME)) for reply in replies]
 
 

@@ -11,10 +11,11 @@ defined in netlink(7) and ``linux/netlink.h``.
 
 import contextlib
 import errno
+import itertools
 import socket
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Self
 
 from agent.addresses import Family
@@ -62,6 +63,8 @@ _MAX_DATAGRAM_BYTES = 1 << 16
 _TIMEOUT = struct.pack("@ll", 10, 0)
 #: How many times to try a dump that keeps being interrupted by concurrent changes.
 DUMP_ATTEMPTS = 20
+#: The replies to a batch of lookups must all fit in the socket's receive buffer.
+_MAX_LOOKUPS_PER_BATCH = 16
 
 
 class NetlinkSocket:
@@ -126,6 +129,15 @@ class NetlinkSocket:
         if errors:
             raise error_from_errno(action, errors[0])
         return replies
+
+    def look_up(self, action: str, family: int, kind: int, bodies: Iterable[bytes]) -> list[bytes]:
+        """Request any number of objects, and return the replies for those that exist."""
+        found = []
+        for batch in itertools.batched(bodies, _MAX_LOOKUPS_PER_BATCH, strict=False):
+            replies, errors = self.query_batch(action, family, kind, batch)
+            raise_unless_missing(action, errors)
+            found += replies
+        return found
 
     def query_batch(
         self, action: str, family: int, kind: int, bodies: Sequence[bytes]
@@ -300,6 +312,11 @@ def string(kind: int, text: str) -> bytes:
     return attribute(kind, text.encode() + b"\0")
 
 
+def decode_string(payload: bytes) -> str:
+    """Decode a NUL-terminated attribute, replacing invalid UTF-8 with backslash escapes."""
+    return payload.rstrip(b"\0").decode(errors="backslashreplace")
+
+
 def values(message: bytes, offset: int = ATTRIBUTES_OFFSET) -> dict[int, bytes]:
     """Map the type of each attribute in a message to its raw payload.
 
@@ -332,6 +349,13 @@ def nested_values(data: bytes) -> Iterator[bytes]:
         length, _ = _ATTRIBUTE.unpack_from(data, offset)
         yield data[offset + _ATTRIBUTE.size : offset + length]
         offset += (length + 3) & ~3
+
+
+def raise_unless_missing(action: str, errors: Iterable[int]) -> None:
+    """Raise the first error other than ENOENT, which only means that an object doesn't exist."""
+    for number in errors:
+        if number != errno.ENOENT:
+            raise error_from_errno(action, number)
 
 
 def _raise_on_error(action: str, message: bytes) -> None:

@@ -14,26 +14,28 @@ The message format is defined in ``linux/netfilter/nf_tables.h``.
 
 import contextlib
 import errno
-import itertools
 import math
+import socket
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import NamedTuple
 
 from pyroute2.nftables.main import NFTables
 
-from agent.addresses import Family
+from agent.addresses import PROTOCOL_NAMES, Family, SocketAddress, canonical_addresses
 from agent.errors import (
+    DumpInterruptedError,
     KernelError,
     NetlinkError,
     PrivilegeError,
     UnsupportedError,
-    error_from_errno,
 )
 from agent.linux.netlink import (
     FAMILIES,
     NetlinkSocket,
     attribute,
+    decode_string,
     messages,
     nested_values,
     string,
@@ -75,6 +77,11 @@ _SET_NAME = 2
 _SET_ELEMENTS = 3
 _LIST_ELEMENT = 1
 _ELEMENT_KEY = 1
+_ELEMENT_DATA = 2
+_ELEMENT_FLAGS = 3
+_ELEMENT_EXPIRATION = 5
+_ELEMENT_USERDATA = 6
+_ELEMENT_EXPRESSION = 7
 _DATA_VALUE = 1
 _OBJECT_TABLE = 1
 _OBJECT_NAME = 2
@@ -88,9 +95,7 @@ _IMMEDIATE_DATA = 2
 _DATA_VERDICT = 2
 _VERDICT_CODE = 1
 _VERDICT_CHAIN = 2
-_NFT_JUMP = (-3).to_bytes(4, "big", signed=True)
-#: The replies to a batch of lookups must all fit in the socket's receive buffer.
-_MAX_LOOKUPS_PER_BATCH = 16
+_VERDICTS = {0: "drop", 1: "accept", -1: "continue", -3: "jump", -4: "goto", -5: "return"}
 
 #: An expression's name, such as ``counter``, and its attributes.
 Expression = tuple[str, dict[int, bytes]]
@@ -100,6 +105,49 @@ NO_NFTABLES_MESSAGE = "this kernel has no nf_tables (CONFIG_NF_TABLES)"
 IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 #: The netfilter IP hooks, spelled like iptables' built-in chains.
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+
+
+class Element(NamedTuple):
+    """An element of a set or map. Its fields are decoded on demand, as a set can be large."""
+
+    attributes: dict[int, bytes]
+
+    @property
+    def key(self) -> bytes:
+        """The key, in the kernel's format."""
+        return decode_constant(self.attributes.get(_ELEMENT_KEY, b""))
+
+    @property
+    def value(self) -> bytes:
+        """The value, in the kernel's format. Empty in a set or a verdict map."""
+        return decode_constant(self.attributes.get(_ELEMENT_DATA, b""))
+
+    @property
+    def verdict(self) -> str:
+        """The value in a verdict map, as in ``decode_verdict``."""
+        return decode_verdict(self.attributes[_ELEMENT_DATA])
+
+    @property
+    def comment(self) -> str:
+        """The comment, or "" if there is none."""
+        return _decode_comment(self.attributes.get(_ELEMENT_USERDATA, b""))
+
+    @property
+    def ttl(self) -> float:
+        """The seconds until the element expires, or 0 if it has no timeout."""
+        return int.from_bytes(self.attributes.get(_ELEMENT_EXPIRATION, b""), "big") / 1000
+
+    @property
+    def packets(self) -> int:
+        """The value of the element's counter, or 0 if it has none."""
+        item = self.attributes.get(_ELEMENT_EXPRESSION)
+        counter = _decode_expression(item)[1] if item else {}
+        return int.from_bytes(counter.get(_COUNTER_PACKETS, b""), "big")
+
+    @property
+    def ends_interval(self) -> bool:
+        """Whether the key is the one after an interval's last, rather than a member of the set."""
+        return _ELEMENT_FLAGS in self.attributes
 
 
 def is_missing() -> bool:
@@ -142,7 +190,8 @@ def outline(
     """Read a table's handle, and the policy and the rules' handles of each of the named chains."""
     outlines = {}
     for name in chains:
-        if chain := _get_chain(channel, FAMILIES[family], table, name):
+        body = string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, name)
+        if chain := _look_up(channel, name, family, _GET_CHAIN, body):
             body = string(_RULE_TABLE, table) + string(_RULE_CHAIN, name)
             data = channel.dump_despite_changes(
                 f"reading {name}", FAMILIES[family], _GET_RULE, body
@@ -162,10 +211,7 @@ def use_counts(family: Family, table: str) -> dict[str, int]:
 
     A goto and an element of a verdict map count as jumps.
     """
-    return {
-        decode_string(chain[_CHAIN_NAME]): int.from_bytes(chain.get(_CHAIN_USE, b""), "big")
-        for chain in _chains_in(family, table)
-    }
+    return _use_counts(_chains_in(family, table))
 
 
 def regular_chains(family: Family, table: str) -> dict[str, int]:
@@ -186,9 +232,16 @@ def _chains_in(family: Family, table: str) -> Iterator[dict[int, bytes]]:
 def use_counts_of(family: Family, table: str, chains: Iterable[str]) -> dict[str, int]:
     """Like ``use_counts``, for those of ``chains`` that exist. It reads no others."""
     bodies = (string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, name) for name in chains)
+    action = f"looking up chains of {table}"
+    with NetlinkSocket() as channel:
+        found = channel.look_up(action, FAMILIES[family], _GET_CHAIN, bodies)
+    return _use_counts(map(values, found))
+
+
+def _use_counts(chains: Iterable[dict[int, bytes]]) -> dict[str, int]:
     return {
         decode_string(chain[_CHAIN_NAME]): int.from_bytes(chain.get(_CHAIN_USE, b""), "big")
-        for chain in map(values, _look_up_all(f"chains of {table}", family, _GET_CHAIN, bodies))
+        for chain in chains
     }
 
 
@@ -234,67 +287,75 @@ def set_keys(family: Family, table: str, name: str, limit: float = math.inf) -> 
     skipping the earlier ones. A dump can miss an element while the kernel resizes the set.
     """
     keys: set[bytes] = set()
-    for element in _dump_elements(family, table, name):
-        # An element can recur, with another packet count. Its key is the first attribute.
-        key = next(nested_values(element))
-        keys.add(values(key, 0)[_DATA_VALUE])
+    for element in read_elements(family, table, name):
+        keys.add(element.key)
         if len(keys) >= limit:
             break
     return keys
 
 
-def all_elements(family: Family, table: str, name: str) -> Iterator[dict[int, bytes]]:
-    """Yield the attributes of each element of a set or map. An element can appear twice."""
-    return (values(element, 0) for element in _dump_elements(family, table, name))
+def read_elements(family: Family, table: str, name: str) -> Iterator[Element]:
+    """Yield the elements of a set or map, some perhaps twice. A missing set has none."""
+    with NetlinkSocket() as channel:
+        yield from dump_elements(channel, family, table, name, retries=True)
 
 
-def _dump_elements(family: Family, table: str, name: str) -> Iterator[bytes]:
-    body = string(_SET_TABLE, table) + string(_SET_NAME, name)
+def dump_elements(
+    channel: NetlinkSocket, family: Family, table: str, name: str, *, retries: bool
+) -> Iterator[Element]:
+    """Like ``read_elements``. The socket can't be reused if the caller stops early.
+
+    The kernel marks a dump as interrupted if any nftables table changes while it runs. Without
+    ``retries``, it isn't repeated in that case, so it may miss elements.
+    """
+    dump = channel.stream_despite_changes if retries else channel.dump
     action = f"reading the {family.value} set {table} {name}"
     try:
-        with NetlinkSocket() as channel:
-            parts = channel.stream_despite_changes(action, FAMILIES[family], _GET_ELEMENTS, body)
-            for part in parts:
-                yield from _set_elements(part)
+        for part in dump(action, FAMILIES[family], _GET_ELEMENTS, set_selector(table, name)):
+            yield from _decode_elements(messages(part))
     except NetlinkError as error:
-        if error.number != errno.ENOENT:
+        if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
             raise
 
 
 def has_element(family: Family, table: str, name: str, key: bytes) -> bool:
     """Return whether a set or map exists and has ``key``, which is in the kernel's format."""
-    return bool(find_elements(family, table, name, [key]))
+    with NetlinkSocket() as channel:
+        return bool(find_elements(channel, family, table, name, [key]))
 
 
 def find_elements(
-    family: Family, table: str, name: str, keys: Sequence[bytes]
-) -> list[dict[int, bytes]]:
-    """Look up keys in a set or map, and return the attributes of the elements that exist."""
+    channel: NetlinkSocket, family: Family, table: str, name: str, keys: Iterable[bytes]
+) -> list[Element]:
+    """Look up keys in a set or map, and return the elements that exist."""
+    selector = set_selector(table, name)
 
     def request(key: bytes) -> bytes:
         element = attribute(_DATA_VALUE, key)
         for kind in (_ELEMENT_KEY, _LIST_ELEMENT, _SET_ELEMENTS):
             element = attribute(kind, element, nested=True)
-        return string(_SET_TABLE, table) + string(_SET_NAME, name) + element
+        return selector + element
 
-    replies = _look_up_all(name, family, _GET_ELEMENTS, map(request, keys))
-    return [values(element, 0) for element in _set_elements(b"".join(replies))]
-
-
-def _look_up_all(what: str, family: Family, kind: int, bodies: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the reply to each request for an object that exists."""
-    action = f"looking up {what}"
-    with NetlinkSocket() as channel:
-        for batch in itertools.batched(bodies, _MAX_LOOKUPS_PER_BATCH, strict=False):
-            replies, errors = channel.query_batch(action, FAMILIES[family], kind, batch)
-            if failures := set(errors) - {errno.ENOENT}:
-                raise error_from_errno(action, failures.pop())
-            yield from replies
+    action = f"reading the {family.value} set {table} {name}"
+    replies = channel.look_up(action, FAMILIES[family], _GET_ELEMENTS, map(request, keys))
+    return list(_decode_elements(replies))
 
 
-def _set_elements(data: bytes) -> Iterator[bytes]:
-    for reply in messages(data):
-        yield from nested_values(values(reply).get(_SET_ELEMENTS, b""))
+def set_selector(table: str, name: str) -> bytes:
+    """Encode the attributes that name a set or map in a request."""
+    return string(_SET_TABLE, table) + string(_SET_NAME, name)
+
+
+def _decode_elements(replies: Iterable[bytes]) -> Iterator[Element]:
+    for reply in replies:
+        for element in nested_values(values(reply).get(_SET_ELEMENTS, b"")):
+            yield Element(values(element, 0))
+
+
+def decode_address(family: Family, key: bytes) -> SocketAddress:
+    """Decode a key of the form ``[IP .] protocol . port``, in fields padded to 4 bytes."""
+    ip = canonical_addresses(socket.inet_ntop(FAMILIES[family], key[:-8])) if key[:-8] else ""
+    return PROTOCOL_NAMES.get(key[-8], ""), ip, int.from_bytes(key[-4:-2])
 
 
 def active_table_handle(family: Family, table: str) -> int | None:
@@ -329,7 +390,7 @@ def _get_table(family: Family, table: str) -> dict[int, bytes]:
 
 
 def _request_table(channel: NetlinkSocket, family: Family, table: str) -> dict[int, bytes]:
-    return _look_up(channel, table, FAMILIES[family], _GET_TABLE, string(_TABLE_NAME, table))
+    return _look_up(channel, table, family, _GET_TABLE, string(_TABLE_NAME, table))
 
 
 def activate_table(family: Family, table: str) -> None:
@@ -350,30 +411,34 @@ def rule_expressions(family: Family, table: str, chain: str) -> list[list[Expres
     with NetlinkSocket() as channel:
         data = channel.dump_all(f"reading chain {chain}", FAMILIES[family], _GET_RULE, names)
     lists = (values(rule).get(_RULE_EXPRESSIONS, b"") for rule in messages(data))
-    return [list(map(decode_expression, nested_values(items))) for items in lists]
+    return [list(map(_decode_expression, nested_values(items))) for items in lists]
 
 
-def decode_expression(item: bytes) -> Expression:
+def _decode_expression(item: bytes) -> Expression:
     """Decode an expression of a rule or an element."""
     expression = values(item, 0)
     data = values(expression.get(_EXPRESSION_DATA, b""), 0)
     return decode_string(expression[_EXPRESSION_NAME]), data
 
 
-def decode_comment(userdata: bytes) -> str:
+def _decode_comment(userdata: bytes) -> str:
     """Return the comment of a rule or an element, or "" if it has none."""
     # libnftnl stores a comment as a type byte, a length byte and a NUL-terminated string.
     return decode_string(userdata[2:].partition(b"\0")[0])
 
 
-def _verdict(immediate: dict[int, bytes]) -> dict[int, bytes]:
-    """Return the verdict attributes of an ``immediate`` expression. Empty if it loads a value."""
-    return values(values(immediate[_IMMEDIATE_DATA], 0).get(_DATA_VERDICT, b""), 0)
+def decode_constant(data: bytes) -> bytes:
+    """Unwrap a constant. The result is empty if ``data`` holds a verdict instead."""
+    return values(data, 0).get(_DATA_VALUE, b"")
 
 
-def decode_string(value: bytes) -> str:
-    """Decode a NUL-terminated attribute, replacing invalid UTF-8 with backslash escapes."""
-    return value.rstrip(b"\0").decode(errors="backslashreplace")
+def decode_verdict(data: bytes) -> str:
+    """Spell a verdict like nft, as in ``jump CHAIN``. Empty if ``data`` holds a constant."""
+    verdict = values(values(data, 0).get(_DATA_VERDICT, b""), 0)
+    if not verdict:
+        return ""
+    code = _VERDICTS.get(int.from_bytes(verdict[_VERDICT_CODE], "big", signed=True), "[verdict]")
+    return f"{code} {decode_string(verdict[_VERDICT_CHAIN])}" if _VERDICT_CHAIN in verdict else code
 
 
 def has_table(family: Family, table: str) -> bool:
@@ -401,7 +466,7 @@ def rule_comments(family: Family, table: str) -> dict[str, list[str]]:
     """
     comments: dict[str, list[str]] = {}
     for rule in {rule[_RULE_HANDLE]: rule for rule in _dump_rules(family, table)}.values():
-        comment = decode_comment(rule.get(_RULE_USERDATA, b""))
+        comment = _decode_comment(rule.get(_RULE_USERDATA, b""))
         comments.setdefault(decode_string(rule[_RULE_CHAIN]), []).append(comment)
     return comments
 
@@ -417,8 +482,7 @@ def _dump_rules(family: Family, table: str) -> Iterator[dict[int, bytes]]:
 
 def existing_chains(family: Family, table: str, chains: Iterable[str]) -> set[str]:
     """Return those of ``chains`` that exist. For a sample, this is faster than ``chain_names``."""
-    with NetlinkSocket() as channel:
-        return {chain for chain in chains if _get_chain(channel, FAMILIES[family], table, chain)}
+    return set(use_counts_of(family, table, chains))
 
 
 def jumps(family: Family, table: str, chain: str) -> list[str | None] | None:
@@ -434,8 +498,9 @@ def jumps(family: Family, table: str, chain: str) -> list[str | None] | None:
 
 def _jump_target(rule: Iterable[Expression]) -> str | None:
     for name, data in rule:
-        if name == "immediate" and _verdict(data).get(_VERDICT_CODE) == _NFT_JUMP:
-            return decode_string(_verdict(data)[_VERDICT_CHAIN])
+        verdict = decode_verdict(data[_IMMEDIATE_DATA]) if name == "immediate" else ""
+        if verdict.startswith("jump "):
+            return verdict.removeprefix("jump ")
     return None
 
 
@@ -463,18 +528,9 @@ def all_counters(channel: NetlinkSocket, family: Family, table: str) -> dict[str
     return counters
 
 
-def _get_chain(channel: NetlinkSocket, family: int, table: str, chain: str) -> dict[int, bytes]:
-    """Return a chain's attributes, which are empty if it doesn't exist."""
-    body = string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, chain)
-    return _look_up(channel, chain, family, _GET_CHAIN, body)
-
-
 def _look_up(
-    channel: NetlinkSocket, name: str, family: int, kind: int, body: bytes
+    channel: NetlinkSocket, name: str, family: Family, kind: int, body: bytes
 ) -> dict[int, bytes]:
-    try:
-        return values(channel.request(f"looking up {name}", family, kind, body)[0])
-    except NetlinkError as error:
-        if error.number == errno.ENOENT:
-            return {}
-        raise
+    """Return an object's attributes, which are empty if it doesn't exist."""
+    replies = channel.look_up(f"looking up {name}", FAMILIES[family], kind, [body])
+    return values(replies[0]) if replies else {}

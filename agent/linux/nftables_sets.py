@@ -7,24 +7,15 @@ Everything that takes a socket raises KernelError if a request fails. The messag
 in ``linux/netfilter/nf_tables.h``.
 """
 
-import errno
 import functools
 import socket
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import batched
 from typing import NamedTuple
 
 from agent.addresses import Family, canonical_addresses
-from agent.errors import DumpInterruptedError, NetlinkError, error_from_errno
-from agent.linux.netlink import (
-    FAMILIES,
-    NetlinkSocket,
-    attribute,
-    messages,
-    nested_values,
-    string,
-    values,
-)
+from agent.linux.netlink import FAMILIES, NetlinkSocket, attribute
+from agent.linux.nftables_netlink import Element, dump_elements, find_elements, set_selector
 from agent.text import batched_by_length
 
 #: An element's IPs and ports, such as ``("10.0.0.1", 80)``. IPs are in canonical notation.
@@ -32,18 +23,11 @@ SetKey = tuple[str | int, ...]
 
 _SUBSYSTEM = 10 << 8
 _NEW_ELEMENTS = _SUBSYSTEM | 12
-_GET_ELEMENTS = _SUBSYSTEM | 13
 _DELETE_ELEMENTS = _SUBSYSTEM | 14
-_NFTA_SET_ELEM_LIST_TABLE = 1
-_NFTA_SET_ELEM_LIST_SET = 2
 _NFTA_SET_ELEM_LIST_ELEMENTS = 3
 _NFTA_LIST_ELEM = 1
 _NFTA_SET_ELEM_KEY = 1
 _NFTA_SET_ELEM_DATA = 2
-_NFTA_SET_ELEM_EXPIRATION = 5
-_NFTA_SET_ELEM_EXPR = 7
-_NFTA_EXPR_DATA = 2
-_NFTA_COUNTER_PACKETS = 2
 _NFTA_DATA_VALUE = 1
 
 #: The size of ``struct nlattr``.
@@ -52,8 +36,6 @@ _HEADER_SIZE = 4
 _PORT_SIZE = 4
 #: A request's elements all go into one attribute, which is limited to 64 KiB.
 _MAX_ELEMENTS_PER_REQUEST = 1000
-#: The replies to a batch of lookups must all fit in the socket's receive buffer.
-_MAX_LOOKUPS_PER_BATCH = 16
 #: A transaction must fit in the socket's send buffer, which is 208 KiB by default.
 _MAX_TRANSACTION_BYTES = 1 << 16
 
@@ -111,66 +93,34 @@ class NftSet(NamedTuple):
 
     def flushing(self) -> Request:
         """Return the request that deletes all elements."""
-        return Request(_DELETE_ELEMENTS, self._names())
+        return Request(_DELETE_ELEMENTS, set_selector(self.table, self.name))
 
     def read(self, channel: NetlinkSocket) -> dict[SetKey, float]:
         """Map each element to the seconds until it expires, or to 0 if it has no timeout.
 
         A missing set is treated as empty.
         """
-        try:
-            data = channel.dump_despite_changes(
-                self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names()
-            )
-        except NetlinkError as error:
-            if error.number != errno.ENOENT:
-                raise
-            return {}
-        return {key: ttl for key, ttl, _ in self._decode(messages(data))}
+        elements = dump_elements(channel, self.family, self.table, self.name, retries=True)
+        return {self._unpack(element): element.ttl for element in elements}
 
     def scan(self, channel: NetlinkSocket) -> Iterator[Entry]:
         """Yield the well-formed elements. The socket can't be reused if the caller stops early.
 
-        The kernel marks a dump as interrupted if any nftables table changes while it runs. Unlike
-        ``read``, this method doesn't retry in that case, so it may miss elements.
+        Unlike ``read``, this method doesn't repeat an interrupted dump, so it may miss elements.
         """
-        parts = channel.dump(self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names())
-        try:
-            for part in parts:
-                yield from (entry for entry in self._decode(messages(part)) if entry.key)
-        except NetlinkError as error:
-            if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
-                raise
+        for element in dump_elements(channel, self.family, self.table, self.name, retries=False):
+            if key := self._unpack(element):
+                yield Entry(key, element.ttl, element.packets)
 
     def expirations(self, channel: NetlinkSocket, keys: Sequence[SetKey]) -> dict[SetKey, float]:
         """Look up the given keys, and map each element found to the seconds until it expires."""
-        action = self._action()
-        names = self._names()
-        elements: dict[SetKey, float] = {}
-        for first in range(0, len(keys), _MAX_LOOKUPS_PER_BATCH):
-            bodies = [
-                names + self._encode([key]) for key in keys[first : first + _MAX_LOOKUPS_PER_BATCH]
-            ]
-            replies, errors = channel.query_batch(
-                action, FAMILIES[self.family], _GET_ELEMENTS, bodies
-            )
-            if failures := set(errors) - {errno.ENOENT}:
-                raise error_from_errno(action, min(failures))
-            elements.update((key, ttl) for key, ttl, _ in self._decode(replies))
-        return elements
+        packed = (_pack(FAMILIES[self.family], key) for key in keys)
+        elements = find_elements(channel, self.family, self.table, self.name, packed)
+        return {self._unpack(element): element.ttl for element in elements}
 
     def _requests(self, kind: int, elements: Iterable[SetKey]) -> Iterator[Request]:
-        remaining = iter(elements)
-        while batch := list(islice(remaining, _MAX_ELEMENTS_PER_REQUEST)):
-            yield Request(kind, self._names() + self._encode(batch))
-
-    def _action(self) -> str:
-        return f"reading the {self.family.value} set {self.table} {self.name}"
-
-    def _names(self) -> bytes:
-        return string(_NFTA_SET_ELEM_LIST_TABLE, self.table) + string(
-            _NFTA_SET_ELEM_LIST_SET, self.name
-        )
+        for batch in batched(elements, _MAX_ELEMENTS_PER_REQUEST, strict=False):
+            yield Request(kind, set_selector(self.table, self.name) + self._encode(batch))
 
     def _encode(self, elements: Sequence[SetKey]) -> bytes:
         """Encode a nonempty list of elements, all with the same field types, as one attribute."""
@@ -199,23 +149,14 @@ class NftSet(NamedTuple):
         ]
         return attribute(_NFTA_SET_ELEM_LIST_ELEMENTS, *encoded, nested=True)
 
-    def _decode(self, replies: Iterable[bytes]) -> Iterator[Entry]:
-        for reply in replies:
-            for element in nested_values(values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
-                attributes = values(element, 0)
-                packed = _nested(attributes, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
-                if self.value:
-                    packed = packed.ljust(_PORT_SIZE, b"\0")  # a port-only key arrives unpadded
-                    packed += _nested(attributes, _NFTA_SET_ELEM_DATA, _NFTA_DATA_VALUE)
-                milliseconds = int.from_bytes(attributes.get(_NFTA_SET_ELEM_EXPIRATION, b""), "big")
-                packets = _packets(attributes) if _NFTA_SET_ELEM_EXPR in attributes else 0
-                yield Entry(self._unpack(packed), milliseconds / 1000, packets)
-
-    def _unpack(self, packed: bytes) -> SetKey:
+    def _unpack(self, element: Element) -> SetKey:
         """Decode an element's fields, or return ``()`` if the data is too short for an IP field.
 
         That can happen if another program has recreated the set with a different type.
         """
+        packed = element.key
+        if self.value:  # a port-only key arrives unpadded
+            packed = packed.ljust(_PORT_SIZE, b"\0") + element.value
         parts: list[str | int] = []
         for field in (*self.fields, *self.value):
             size = self.family.host_bits // 8 if field is str else _PORT_SIZE
@@ -230,15 +171,6 @@ class NftSet(NamedTuple):
             else:
                 return ()
         return tuple(parts)
-
-
-def _packets(attributes: dict[int, bytes]) -> int:
-    counter = values(_nested(attributes, _NFTA_SET_ELEM_EXPR, _NFTA_EXPR_DATA), 0)
-    return int.from_bytes(counter.get(_NFTA_COUNTER_PACKETS, b""), "big")
-
-
-def _nested(attributes: dict[int, bytes], outer: int, inner: int) -> bytes:
-    return values(attributes.get(outer, b""), 0).get(inner, b"")
 
 
 def _pack(family: int, fields: SetKey) -> bytes:

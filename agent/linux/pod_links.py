@@ -18,8 +18,14 @@ from pyroute2 import IPRoute, NetlinkError
 from agent.addresses import Family, Route
 from agent.errors import KernelError
 from agent.linux.interface_addresses import list_addresses
-from agent.linux.netlink import ATTRIBUTES_OFFSET, NetlinkSocket, attribute, messages, values
-from agent.linux.nftables_netlink import decode_string
+from agent.linux.netlink import (
+    ATTRIBUTES_OFFSET,
+    NetlinkSocket,
+    attribute,
+    decode_string,
+    messages,
+    values,
+)
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes, read_routes
 

@@ -1,11 +1,10 @@
 """The nftables implementation of ``InstalledRules``, which documents each method's contract."""
 
 import functools
-import ipaddress
 import re
 from collections.abc import Collection, Iterator, Sequence
 
-from agent.addresses import PROTOCOL_NUMBERS, Family, SocketAddress, canonical_addresses
+from agent.addresses import Family, canonical_addresses
 from agent.errors import LeftoverError, ToolMissingError
 from agent.linux import nftables_netlink
 from agent.linux.nftables_netlink import active_table_handle, has_table
@@ -38,7 +37,6 @@ _VERDICT_MAPS = {
         "no-endpoint-nodeports",
     ),
 }
-_PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 #: An endpoint in a DNAT statement (``to IP:PORT``) or in a map value (``: IP . PORT``).
 _ENDPOINT_IP = re.compile(r" (?:to|:) \[?([\da-f.:]+)\]?(?::| \. )\d+")
 
@@ -85,7 +83,7 @@ class NftablesRules:
             for key in nftables_netlink.set_keys(family, table, name)
         )
         return InstalledServices(
-            set(map(_destination, keys)),
+            {nftables_netlink.decode_address(family, key) for key in keys},
             lambda _destinations: self._endpoint_ips(family),
         )
 
@@ -144,9 +142,3 @@ class NftablesRules:
             except ToolMissingError as error:
                 raise LeftoverError(f"cannot delete table ip {TABLE}: {error}") from error
         nftables_netlink.delete_table(family, name)
-
-
-def _destination(key: bytes) -> SocketAddress:
-    """Decode ``IP . protocol . port``, in fields padded to 4 bytes. A node port has no IP."""
-    ip = str(ipaddress.ip_address(key[:-8])) if key[:-8] else ""
-    return _PROTOCOLS.get(key[-8], ""), ip, int.from_bytes(key[-4:-2])

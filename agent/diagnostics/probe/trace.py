@@ -22,7 +22,7 @@ from agent.addresses import Family
 from agent.diagnostics.probe.packets import Headers, decode
 from agent.errors import KernelError, error_from_errno
 from agent.linux import netlink
-from agent.linux.nftables_netlink import decode_string
+from agent.linux.netlink import decode_string
 from agent.linux.sysctl import read_int
 
 #: The names that nft uses for the ``NFPROTO_*`` numbers.

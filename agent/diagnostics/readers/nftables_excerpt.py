@@ -15,19 +15,11 @@ import struct
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 
-from agent.addresses import PROTOCOL_NUMBERS, Family, bracketed, canonical_addresses
+from agent.addresses import PROTOCOL_NAMES, Family, bracketed, canonical_addresses
 from agent.linux import nftables_netlink
-from agent.linux.netlink import FAMILIES, values
-from agent.linux.nftables_netlink import Expression, decode_string
+from agent.linux.netlink import FAMILIES, NetlinkSocket, decode_string
+from agent.linux.nftables_netlink import Expression, decode_constant, decode_verdict
 
-_ELEMENT_KEY = 1
-_ELEMENT_DATA = 2
-_ELEMENT_FLAGS = 3
-_ELEMENT_USERDATA = 6
-_DATA_VALUE = 1
-_DATA_VERDICT = 2
-_VERDICT_CODE = 1
-_VERDICT_CHAIN = 2
 _IMMEDIATE_DATA = 2
 _COUNTER_BYTES = 1
 _COUNTER_PACKETS = 2
@@ -53,7 +45,6 @@ _RTN_LOCAL = 2
 _DYNSET_SET = 1
 _DYNSET_TIMEOUT = 6
 
-_VERDICTS = {0: "drop", 1: "accept", -1: "continue", -3: "jump", -4: "goto", -5: "return"}
 #: The header fields that our rules read, by base (network or transport header) and offset.
 _FIELDS = {
     Family.V4: {(1, 12): "ip saddr", (1, 16): "ip daddr", (2, 2): "th dport"},
@@ -64,30 +55,23 @@ _FIB_LOOKUPS = {1: "fib saddr type", 2: "fib daddr type"}
 _OPERATORS = {0: "", 1: "!= ", 2: "< ", 3: "<= ", 4: "> ", 5: ">= "}
 #: nft adds a match for the protocol before it reads a port, and leaves it out when printing.
 _IMPLIED_PROTOCOL = re.compile(r"meta l4proto (\w+) (.*)th dport")
-_PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
-#: The fields that follow the IP in a concatenation, each padded to four bytes.
-_PROTOCOL_AND_PORT = struct.Struct(">B3xH2x")
+#: The port that follows the IP in a concatenation, padded to four bytes.
 _PORT = struct.Struct(">H2x")
 
 
 def ip_set(family: Family, table: str, name: str) -> set[str]:
     """Return the elements of a set of IPs."""
-    elements = nftables_netlink.all_elements(family, table, name)
-    return {_ip(family, _value(element[_ELEMENT_KEY])) for element in elements}
+    return {_ip(family, key) for key in nftables_netlink.set_keys(family, table, name)}
 
 
 def verdict_map(family: Family, table: str, name: str) -> dict[str, str]:
     """Read a map from ``[IP .] PROTOCOL . PORT``, with a comment, to a verdict, in nft's order."""
-    elements = nftables_netlink.all_elements(family, table, name)
-    by_key = {_value(element[_ELEMENT_KEY]): element for element in elements}
+    by_key = {each.key: each for each in nftables_netlink.read_elements(family, table, name)}
     result = {}
     for key, element in sorted(by_key.items()):
-        ip = key[: -_PROTOCOL_AND_PORT.size]
-        protocol, port = _PROTOCOL_AND_PORT.unpack_from(key, len(ip))
-        address = f"{_ip(family, ip)} . " if ip else ""
-        comment = nftables_netlink.decode_comment(element.get(_ELEMENT_USERDATA, b""))
-        text = f'{address}{_PROTOCOLS.get(protocol)} . {port} comment "{comment}"'
-        result[text] = _verdict(element[_ELEMENT_DATA])
+        protocol, ip, port = nftables_netlink.decode_address(family, key)
+        address = f"{ip} . " if ip else ""
+        result[f'{address}{protocol} . {port} comment "{element.comment}"'] = element.verdict
     return result
 
 
@@ -98,11 +82,13 @@ def endpoints(
 
     ``keys`` maps each key from the kernel's format to nft's.
     """
-    for element in nftables_netlink.find_elements(family, table, name, list(keys)):
-        data = _value(element[_ELEMENT_DATA])
+    with NetlinkSocket() as channel:
+        elements = nftables_netlink.find_elements(channel, family, table, name, keys)
+    for element in elements:
+        data = element.value
         ip = data[: -_PORT.size]
         (port,) = _PORT.unpack_from(data, len(ip))
-        yield keys[_value(element[_ELEMENT_KEY])], f"{_ip(family, ip)} . {port}"
+        yield keys[element.key], f"{_ip(family, ip)} . {port}"
 
 
 def rules(family: Family, table: str, chain: str) -> list[str]:
@@ -124,14 +110,14 @@ def _statements(family: Family, table: str, expressions: Iterable[Expression]) -
             modulus, seed = _number(data[_HASH_MODULUS]), _number(data.get(_HASH_SEED, b""))
             operands = [f"jhash {loaded} mod {modulus} seed {seed:#x}"]
         elif name == "bitwise" and loaded == "meta mark":
-            bits = int.from_bytes(_value(data.get(_BITWISE_XOR, b"")), sys.byteorder)
+            bits = int.from_bytes(decode_constant(data.get(_BITWISE_XOR, b"")), sys.byteorder)
             operands = [f"meta mark | {bits:#010x}"]
         elif name == "bitwise":
-            mask = _value(data.get(_BITWISE_MASK, b""))
+            mask = decode_constant(data.get(_BITWISE_MASK, b""))
         elif name == "lookup" and _LOOKUP_RESULT in data:
             operands = [f"{loaded} map @{decode_string(data[_LOOKUP_SET])}"]
         elif name == "cmp":
-            constant = _constant(family, loaded, _value(data[_CMP_DATA]), mask)
+            constant = _constant(family, loaded, decode_constant(data[_CMP_DATA]), mask)
             yield f"{loaded} {_OPERATORS[_number(data[_CMP_OPERATOR])]}{constant}"
             operands, mask = [], b""
         else:
@@ -155,7 +141,7 @@ def _operand(family: Family, name: str, data: Mapping[int, bytes]) -> str:
             text = f"numgen {kind} mod {_number(data[_NUMGEN_MODULUS])}"
             offset = _number(data[_NUMGEN_OFFSET])
             return f"{text} offset {offset}" if offset else text
-        case "immediate" if constant := _value(data[_IMMEDIATE_DATA]):
+        case "immediate" if constant := decode_constant(data[_IMMEDIATE_DATA]):
             return _constant(family, "", constant, b"")
     return ""
 
@@ -176,7 +162,7 @@ def _statement(family: Family, table: str, expression: Expression, loaded: str) 
             packets, size = _number(data[_COUNTER_PACKETS]), _number(data[_COUNTER_BYTES])
             text = f"counter packets {packets} bytes {size}"
         case "immediate":
-            text = _verdict(data[_IMMEDIATE_DATA])
+            text = decode_verdict(data[_IMMEDIATE_DATA])
         case "nat" if " map @" in loaded:
             text = f"dnat {family.nft_name} to {loaded}"
         case "nat":
@@ -189,7 +175,7 @@ def _constant(family: Family, operand: str, value: bytes, mask: bytes) -> str:
     """Spell a value that is compared with ``operand``, or else a DNAT's IP or port."""
     size = 4 if family is Family.V4 else 16
     if operand == "meta l4proto":
-        return _PROTOCOLS.get(value[0], str(value[0]))
+        return PROTOCOL_NAMES.get(value[0], str(value[0]))
     if operand == "iifname":  # a prefix has no terminator
         return f'"{decode_string(value)}{"*" if value[-1] else ""}"'
     if operand.startswith("fib") and int.from_bytes(value, sys.byteorder) == _RTN_LOCAL:
@@ -207,8 +193,8 @@ def _set(family: Family, table: str, name: str) -> str:
     if not name.startswith("__"):
         return f"@{name}"
     # An interval is stored as its first IP, and an element with a flag for the IP after its last.
-    elements = nftables_netlink.all_elements(family, table, name)
-    keys = sorted({(_value(each[_ELEMENT_KEY]), _ELEMENT_FLAGS not in each) for each in elements})
+    elements = nftables_netlink.read_elements(family, table, name)
+    keys = sorted({(each.key, not each.ends_interval) for each in elements})
     is_intervals = not all(is_start for _, is_start in keys)
     networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
     for (key, is_start), (end, _) in itertools.pairwise([*keys, (b"", False)]):
@@ -218,17 +204,6 @@ def _set(family: Family, table: str, name: str) -> str:
                 last = type(first)((_number(end) - 1) % (1 << first.max_prefixlen))
             networks += ipaddress.summarize_address_range(first, last)
     return f"{{ {', '.join(map(str, networks))} }}"
-
-
-def _value(data: bytes) -> bytes:
-    """Unwrap a constant. The result is empty if ``data`` holds a verdict instead."""
-    return values(data, 0).get(_DATA_VALUE, b"")
-
-
-def _verdict(data: bytes) -> str:
-    verdict = values(values(data, 0)[_DATA_VERDICT], 0)
-    code = int.from_bytes(verdict[_VERDICT_CODE], "big", signed=True)
-    return f"{_VERDICTS.get(code)} {decode_string(verdict.get(_VERDICT_CHAIN, b''))}".rstrip()
 
 
 def _number(data: bytes) -> int:
