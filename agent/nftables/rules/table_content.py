@@ -28,9 +28,9 @@ from agent.nftables.rules.service_content import (
     numbered_map_ports,
 )
 from agent.proxy.cluster.objects import Key
+from agent.proxy.state.desired_rules import DesiredRules
 from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
 from agent.proxy.state.store import ServiceRecord
-from agent.proxy.state.topology import select
 
 _NO_CONTENT = ServiceContent()
 _JUMP = re.compile(r"(?:jump|goto) ([^\s,]+)")
@@ -71,33 +71,17 @@ class TableContent:
         self.sets.update(content.clients)
 
 
-class DesiredTable:
-    """One IP family's desired table, and what has changed since the last sync. Not thread-safe.
+class DesiredTable(DesiredRules[ServiceContent]):
+    """One IP family's desired table, and what has changed since the last sync. Not thread-safe."""
 
-    Attributes:
-        node: The node configuration that the rules are compiled for.
-        services: The content of each Service that has ports in this family, in the order in which
-            they were last compiled.
-        quarantined: Services whose rules the kernel rejected. Their restricted ports are closed.
-        unprotected: Those of them that compile to nothing, because even that was rejected.
-        total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
-        no_local_internal: The number of Service ports whose internal traffic is dropped because the
-            traffic policy is Local and only other nodes have endpoints.
-        no_local_external: The same for external traffic.
-    """
+    layout = "map"
 
     def __init__(self, node: NodeConfig) -> None:
-        self.node = node
-        self.services: dict[Key, ServiceContent] = {}
-        self.quarantined: AbstractSet[Key] = set()
-        self.unprotected: AbstractSet[Key] = set()
-        self.total_endpoints = 0
-        self.no_local_internal = self.no_local_external = 0
+        super().__init__(node)
         self._map_sizes = Counter[str]()  # how many elements the Services have in each set or map
         self._map_numbers = MapNumbers()
         self._size = 0  # total rules and elements of all Services, including shared objects
         self._restarts = 0  # how often ``restart_round_robins`` has been called
-        self._endpoints: dict[Key, int] = {}
         self._shared: Counter[Shared] = Counter()
         #: For each Service that has changed since the last sync, its content as of that sync.
         self._accepted: dict[Key, ServiceContent] = {}
@@ -130,20 +114,10 @@ class DesiredTable:
     def _compile(self, record: ServiceRecord, *, keeps_slots: bool = True) -> None:
         key = record.key
         by_port = record.ports_with_endpoints(self.node.family)
+        self._count_endpoints(key, by_port)
 
-        total = sum(len(port_endpoints) for _, port_endpoints in by_port)
-        self.total_endpoints += total - self._endpoints.pop(key, 0)
-        if total:
-            self._endpoints[key] = total
-
-        if key in self.quarantined:
-            by_port = [(port.closed(), ()) for port, _ in by_port if port.is_restricted]
         before = self.services.pop(key, None)
-        selected = [
-            (port, select(port, port_endpoints, self.node.name, self.node.zone))
-            for port, port_endpoints in by_port
-            if key not in self.unprotected
-        ]
+        selected = self._select(key, by_port)
         map_numbers = self._map_numbers.assign(str(key), numbered_map_ports(selected))
         content = None
         if selected:

@@ -18,10 +18,10 @@ from agent.nftables.sync.audit import Audit
 from agent.nftables.sync.kernel_interface import NftablesKernel
 from agent.nftables.sync.steps import StepPlanner, listed_content, nft_step, skeleton
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.model import KUBE_PROXY_TABLE, NodeConfig
+from agent.proxy.state.model import KUBE_PROXY_TABLE
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.sync.drift import Drift
-from agent.proxy.sync.family_syncer import FamilySyncer, Measure, RuleStatistics, SyncResult
+from agent.proxy.sync.family_syncer import FamilySyncer, Measure, SyncResult
 from agent.proxy.sync.transactions import Step, TransactionWriter
 
 
@@ -40,10 +40,8 @@ class NftablesSyncer(FamilySyncer):
         measure: Measure = contextlib.nullcontext,
         keeps_marker: bool = False,
     ) -> None:
-        super().__init__(clock, TransactionWriter())
+        super().__init__(rules, clock, TransactionWriter())
         self.rules = rules
-        rules.quarantined = self.quarantine.entries.keys()
-        rules.unprotected = self.quarantine.unprotected
         self._kernel = kernel
         self._keeps_marker = keeps_marker
         self._measure = measure
@@ -52,22 +50,6 @@ class NftablesSyncer(FamilySyncer):
         self._is_table_unknown = True  # whether the next write must replace the entire content
         self._recreates_table = False  # whether it must delete the table first
         self._doubtful_chain = ""  # a fixed chain that the next write must restore
-
-    @property
-    def node(self) -> NodeConfig:
-        """The node configuration that the table is compiled for."""
-        return self.rules.node
-
-    def statistics(self) -> RuleStatistics:
-        """Return statistics on the desired table, counting set and map elements as rules."""
-        return RuleStatistics(
-            services=self.rules.services.keys(),
-            endpoints=self.rules.total_endpoints,
-            rules=self.rules.counts(),
-            layout="map",
-            no_local_internal=self.rules.no_local_internal,
-            no_local_external=self.rules.no_local_external,
-        )
 
     def crowded_ports(self) -> set[str]:
         """Return the Service ports whose affinity sets have refused a client in recent minutes."""
@@ -80,9 +62,6 @@ class NftablesSyncer(FamilySyncer):
         return {name for number, name in ports if number in numbers}
 
     # Writing -----------------------------------------------------------------------------
-
-    def _recompile(self, store: Store, node: NodeConfig) -> None:
-        self.rules.recompile(store, node)
 
     def _compile(self, _store: Store, records: Iterable[ServiceRecord]) -> int:
         self.rules.update(records)

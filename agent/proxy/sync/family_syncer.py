@@ -12,12 +12,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager
+from typing import Any
 
 import msgspec
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.cursor import Cursor
+from agent.proxy.state.desired_rules import DesiredRules
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.sync.drift import Drift
@@ -78,9 +80,14 @@ class FamilySyncer(ABC):
         writer: Divides each update into transactions.
     """
 
-    def __init__(self, clock: Callable[[], float], writer: TransactionWriter) -> None:
+    def __init__(
+        self, rules: DesiredRules[Any], clock: Callable[[], float], writer: TransactionWriter
+    ) -> None:
         self.quarantine = Quarantine(clock)
         self.writer = writer
+        self._rules = rules
+        rules.quarantined = self.quarantine.entries.keys()
+        rules.unprotected = self.quarantine.unprotected
         self._cursor = Cursor()
         self._needs_full = True
 
@@ -89,9 +96,25 @@ class FamilySyncer(ABC):
         """Whether the next sync will be a full one."""
         return self._needs_full
 
+    @property
+    def node(self) -> NodeConfig:
+        """The node configuration that the rules are currently compiled for."""
+        return self._rules.node
+
+    def statistics(self) -> RuleStatistics:
+        """Return statistics about the desired rules, which may not all be in the kernel yet."""
+        return RuleStatistics(
+            services=self._rules.services.keys(),
+            endpoints=self._rules.total_endpoints,
+            rules=self._rules.counts(),
+            layout=self._rules.layout,
+            no_local_internal=self._rules.no_local_internal,
+            no_local_external=self._rules.no_local_external,
+        )
+
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Recompile all Services for a new node configuration, and make the next sync full."""
-        self._recompile(store, node)
+        self._rules.recompile(store, node)
         self._needs_full = True
 
     def request_repair(self, drift: Sequence[Drift]) -> None:
@@ -141,7 +164,7 @@ class FamilySyncer(ABC):
 
     def _quarantine_culprits(self, store: Store, error: RestoreError) -> bool:
         """Quarantine the Services that made a write fail, and return whether there were any."""
-        without_rules = self.quarantine.entries.keys() - self.statistics().services
+        without_rules = self.quarantine.entries.keys() - self._rules.services.keys()
         suspects = sorted(self.writer.take_suspects() - without_rules)
         if not suspects:
             return False
@@ -183,15 +206,6 @@ class FamilySyncer(ABC):
 
     # What each mode provides -------------------------------------------------------------
 
-    @property
-    @abstractmethod
-    def node(self) -> NodeConfig:
-        """The node configuration that the rules are currently compiled for."""
-
-    @abstractmethod
-    def statistics(self) -> RuleStatistics:
-        """Return statistics about the desired rules, which may not all be in the kernel yet."""
-
     @abstractmethod
     def poll(self) -> list[Drift]:
         """Check the chains that all Services share. Takes microseconds on a quiet node."""
@@ -220,10 +234,6 @@ class FamilySyncer(ABC):
 
     def close(self) -> None:  # noqa: B027  optional
         """Stop any background work, and leave the rules in place."""
-
-    @abstractmethod
-    def _recompile(self, store: Store, node: NodeConfig) -> None:
-        """Compile all Services for a new node configuration."""
 
     @abstractmethod
     def _compile(self, store: Store, records: Iterable[ServiceRecord]) -> int:

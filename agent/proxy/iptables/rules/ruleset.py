@@ -7,8 +7,7 @@ the *static* chains such as KUBE-MARK-MASQ, which don't depend on Services.
 
 import itertools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from collections.abc import Set as AbstractSet
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Literal
 
 from msgspec.structs import replace
@@ -25,11 +24,10 @@ from agent.proxy.iptables.rules.service_chains import (
     compile_port,
     no_sets,
 )
+from agent.proxy.state.desired_rules import DesiredRules, PortsWithEndpoints
 from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
 from agent.proxy.state.store import ServiceRecord
 from agent.proxy.state.topology import select
-
-_PortsWithEndpoints = Sequence[tuple[ServicePort, Sequence[Endpoint]]]
 
 #: If the cluster has more endpoints than this (ready or not), per-endpoint rules get no comments.
 LARGE_CLUSTER_ENDPOINTS = 1000
@@ -44,41 +42,34 @@ ChainOwners = dict[ChainId, Key | None]
 Layout = Literal["auto", "flat", "tree"]
 
 
-class RuleSet:
+class RuleSet(DesiredRules[ServiceChains]):
     """Compiles Services into rules and caches the result. Not thread-safe.
 
     Attributes:
         round_robins: The rules of each nat chain that uses round robin, by chain name.
         pending: The Services whose rules have changed since the caller last cleared this set.
-        quarantined: Services whose rules the kernel rejected. Their restricted ports are closed.
-        unprotected: Those of them that have no rules at all, because even that was rejected.
         has_set: Says whether the rules may use the IP set with a given name.
         comments: Whether per-endpoint rules currently include comments.
-        total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
         own_count: The total number of per-Service chains, including endpoint chains.
-        no_local_internal: The number of Service ports with ``internalTrafficPolicy: Local`` whose
-            usable endpoints are all on other nodes.
-        no_local_external: The same for ``externalTrafficPolicy: Local``.
     """
 
     def __init__(self, node: NodeConfig, layout: Layout = "flat") -> None:
-        self.node = node
-        self.services: dict[Key, ServiceChains] = {}
+        super().__init__(node)
         self.dispatch = Dispatch(node.family.host_bits, tree=layout == "tree")
         self.round_robins: dict[str, tuple[str, ...]] = {}
         self.pending: set[Key] = set()
-        self.quarantined: AbstractSet[Key] = set()
-        self.unprotected: AbstractSet[Key] = set()
         self.has_set: Callable[[str], bool] = no_sets
         self.comments = True
-        self.total_endpoints = 0
         self.own_count = 0
-        self.no_local_internal = self.no_local_external = 0
         self._service_rule_count = 0
         self._layout = layout
         self._static = _static_rules(node)
         self._changed: ChainOwners = {}
-        self._endpoint_counts: dict[Key, int] = {}
+
+    @property
+    def layout(self) -> str:
+        """``tree`` or ``flat``, whichever is in use."""
+        return "tree" if self.dispatch.is_tree else "flat"
 
     def update(self, records: Iterable[ServiceRecord], everything: Iterable[ServiceRecord]) -> None:
         """Recompile the given Services.
@@ -90,7 +81,7 @@ class RuleSet:
         """
         changed = {record.key: record.ports_with_endpoints(self.node.family) for record in records}
         for key, ports in changed.items():
-            self._update_endpoint_count(key, ports)
+            self._count_endpoints(key, ports)
 
         comments = self.total_endpoints <= LARGE_CLUSTER_ENDPOINTS
         if comments == self.comments:
@@ -123,25 +114,13 @@ class RuleSet:
         for record in everything:
             self.compile(record.key, record.ports_with_endpoints(node.family))
 
-    def _update_endpoint_count(self, key: Key, ports: _PortsWithEndpoints) -> None:
-        """Update a Service's contribution to ``total_endpoints``, even if it is quarantined."""
-        total = sum(len(endpoints) for _, endpoints in ports)
-        self.total_endpoints += total - self._endpoint_counts.pop(key, 0)
-        if total:
-            self._endpoint_counts[key] = total
-
-    def compile(self, key: Key, ports: _PortsWithEndpoints) -> None:
+    def compile(self, key: Key, ports: PortsWithEndpoints) -> None:
         """Replace a Service's rules, without counting its endpoints again."""
-        if key in self.quarantined:
-            ports = [(port.closed(), ()) for port, _ in ports if port.is_restricted]
         compiled: ServiceChains = {}
-        if key not in self.unprotected:
-            for port, endpoints in ports:
-                selection = select(port, endpoints, self.node.name, self.node.zone)
-                owner = (key, port.port_name, port.protocol)
-                compiled[owner] = compile_port(
-                    port, selection, self.node, comments=self.comments, has_set=self.has_set
-                )
+        for port, selection in self._select(key, ports):
+            compiled[key, port.port_name, port.protocol] = compile_port(
+                port, selection, self.node, comments=self.comments, has_set=self.has_set
+            )
         self.put(key, compiled)
 
     def put(self, key: Key, compiled: ServiceChains) -> None:

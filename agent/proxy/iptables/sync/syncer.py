@@ -27,10 +27,9 @@ from agent.proxy.iptables.sync.audit import Audit, new_stamp
 from agent.proxy.iptables.sync.kernel_interface import ClientSets, Kernel, PortSets, TableUpdate
 from agent.proxy.iptables.sync.removal import delete_chains
 from agent.proxy.iptables.sync.starting_points import StartingPoints
-from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.sync.drift import Drift
-from agent.proxy.sync.family_syncer import FamilySyncer, Measure, RuleStatistics, SyncResult
+from agent.proxy.sync.family_syncer import FamilySyncer, Measure, SyncResult
 from agent.proxy.sync.quarantine import retry_delay
 from agent.proxy.sync.transactions import TransactionWriter
 
@@ -60,10 +59,8 @@ class IptablesSyncer(FamilySyncer):
         measure: Measure = contextlib.nullcontext,
         sets: ClientSets | None = None,
     ) -> None:
-        super().__init__(clock, TransactionWriter(kernel.batch_characters))
+        super().__init__(rules, clock, TransactionWriter(kernel.batch_characters))
         self.rules = rules
-        rules.quarantined = self.quarantine.entries.keys()
-        rules.unprotected = self.quarantine.unprotected
         if sets:
             rules.has_set = sets.may_have
         self._sets = sets
@@ -78,22 +75,6 @@ class IptablesSyncer(FamilySyncer):
         self._has_working_matches = False
         self._deletion_failures = 0
         self._deletion_retry_at = math.inf
-
-    @property
-    def node(self) -> NodeConfig:
-        """The node configuration that the rules are compiled for."""
-        return self.rules.node
-
-    def statistics(self) -> RuleStatistics:
-        """Return statistics about the desired rules, without reading the kernel."""
-        return RuleStatistics(
-            services=self.rules.services.keys(),
-            endpoints=self.rules.total_endpoints,
-            rules=self.rules.counts(),
-            layout="tree" if self.rules.dispatch.is_tree else "flat",
-            no_local_internal=self.rules.no_local_internal,
-            no_local_external=self.rules.no_local_external,
-        )
 
     def affinity_lists(self) -> Iterator[tuple[str, str]]:
         """Yield ``(chain name, Service port name)`` for each sticky endpoint without an IP set."""
@@ -127,9 +108,6 @@ class IptablesSyncer(FamilySyncer):
         if self._sets and self.needs_full:
             self._sets.refresh()
         return super().sync(store)
-
-    def _recompile(self, store: Store, node: NodeConfig) -> None:
-        self.rules.recompile(store, node)
 
     def _compile(self, store: Store, records: Iterable[ServiceRecord]) -> int:
         self.rules.update(records, store)
