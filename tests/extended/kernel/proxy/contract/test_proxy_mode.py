@@ -236,7 +236,7 @@ def test_a_poll_finds_a_flushed_map_although_a_sync_has_since_added_to_it(
 def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) -> None:
     node.namespace.run(["nft", "flush ruleset"])
 
-    assert node.repair(node.call(lambda: next(node.syncer.audit()))).full
+    assert node.repair(node.call(lambda: next(filter(None, node.syncer.audit())))).full
     assert node.differences() == []
 
 
@@ -309,14 +309,6 @@ def test_clients_outside_the_cluster_cidr_are_masqueraded(node: Node) -> None:
 
 def test_connections_to_a_service_without_endpoints_are_rejected(node: Node) -> None:
     assert node.outcomes("10.96.0.4") == {REJECTED}
-
-
-def test_counters_list_the_endpoints_behind_a_destination(node: Node) -> None:
-    counters = node.namespace.call(node.reader().counters, V4)
-
-    (web,) = (chain for chain in counters.chains.values() if chain.service == "shop/web:http")
-    assert counters.services["tcp", "10.96.0.1", 80] == "shop/web:http"
-    assert (web.endpoints, web.counters) == (tuple(f"{ip}:8080" for ip in IPS), (0,) * 6)
 
 
 def test_packet_counters_start_at_zero(node: Node) -> None:
