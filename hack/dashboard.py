@@ -90,7 +90,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
                 (f"sum(onenth_oversized_services{{{_LABELS}}})", "oversized"),
             ),
             4, "stat",
-            "Quarantined Services have no rules because the kernel rejected them. Oversized"
+            "Quarantined Services are not served because the kernel rejected their rules. Oversized"
             " Services exceed a size limit and are only partially served.",
             counts_problems=True,
         ),

@@ -72,7 +72,7 @@ spec:
           for: 5m
           labels: {severity: critical}
           annotations:
-            summary: "{{ $value }} Services have no rules on {{ $labels.instance }} ({{ $labels.ip_family }})."
+            summary: "{{ $value }} Services are not served on {{ $labels.instance }} ({{ $labels.ip_family }})."
             description: The kernel rejected the rules for these Services, so connections to them from this node fail. Run `onenth status` to see which Services are affected and why.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthservicequarantined
         - alert: OnenthServiceTooLarge
