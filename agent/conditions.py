@@ -1,9 +1,9 @@
 """The types for declaring *conditions*: the lasting problems that a node can have.
 
-The log, ``onenth status``, the plugin, the status page, ``onenth verify`` and the gauge
-``onenth_condition`` all read one list of the conditions that hold. To add one, declare it in a
-subclass of ``Condition``, and report its cases in a ``ConditionChecked`` event, or directly to the
-``ConditionTracker``.
+A condition is the only record of its problem. The log, ``onenth status``, the plugin, the status
+page, ``onenth verify`` and the gauges all follow from the conditions that hold. To add one, declare
+it in ``agent.report.conditions``, and report its cases in a ``ConditionChecked`` event, or directly
+to the ``ConditionTracker``.
 
 A *case* is one instance of a condition, such as one quarantined Service. It consists of the fields
 to log, which also fill in the ``{placeholders}`` of the declaration.
@@ -67,15 +67,9 @@ class Declaration:
 
 
 class Condition(enum.Enum):
-    """The base class for a package's conditions. List them with the most urgent first."""
+    """The base class for a group of conditions. List them with the most urgent first."""
 
     _value_: Declaration
-
-
-def all_conditions() -> list[Condition]:
-    """Return the conditions of all packages that are loaded, most urgent first."""
-    declared = (condition for group in Condition.__subclasses__() for condition in group)
-    return sorted(declared, key=lambda condition: condition.value.impact)
 
 
 def case_of(error: str, **fields: object) -> Cases:

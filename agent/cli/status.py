@@ -16,6 +16,7 @@ from agent.cli.common import (
     print_result,
 )
 from agent.proxy.config.loader import LoadedConfig, settings_options
+from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.http.local_http import LocalHttpError, fetch
 from agent.report.status.client import agent_url, decode, fetch_status
 from agent.report.status.document import (
@@ -55,9 +56,10 @@ def as_text(status: Status) -> Iterator[str]:
         yield from _field("not counted", f"failed connections, as {status.failures_not_counted}")
     yield from _other_node_lines(status.other_nodes)
     for family in status.families:
-        yield from _family_lines(family)
-        yield from _condition_lines(status, family.family, shown=family.failover_error)
-        if family.ignored:
+        failover_error = "".join(status.details(FailoverCondition.UNAVAILABLE, family.family))
+        yield from _family_lines(family, failover_error)
+        yield from _condition_lines(status, family.family, shown=failover_error)
+        if status.details(ProxyCondition.UNUSED_FAMILY_FAILING, family.family):
             yield from _field("  remedy", family_remedy(family.family))
 
     yield from _section("latest INVALID packets", map(str, status.invalid_flows))
@@ -85,7 +87,7 @@ def _other_node_lines(nodes: OtherNodes) -> Iterator[str]:
         yield from _field("  unprotected", f"{names}: {group.advice}")
 
 
-def _family_lines(family: FamilyStatus) -> Iterator[str]:
+def _family_lines(family: FamilyStatus, failover_error: str) -> Iterator[str]:
     services = pluralize(family.services, "Service")
     endpoints = pluralize(family.endpoints, "endpoint")
     yield ""
@@ -96,7 +98,7 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
     yield from _field("  dispatch", dispatch or "no rules yet")
     yield from _field("  node address", family.node_ip or "none")
     yield from _field("  pod traffic", family.pod_detection)
-    yield from _failover_lines(family)
+    yield from _failover_lines(family, failover_error)
     yield from _field("  last sync", family.last_sync or "never")
     yield from _field("  last audit", family.last_audit or "never")
 
@@ -118,8 +120,8 @@ def _condition_lines(status: Status, family: str, *, shown: str) -> Iterator[str
                 yield from _field(indent + condition.label, detail)
 
 
-def _failover_lines(family: FamilyStatus) -> Iterator[str]:
-    error = f", but unavailable: {family.failover_error}" if family.failover_error else ""
+def _failover_lines(family: FamilyStatus, failover_error: str) -> Iterator[str]:
+    error = f", but unavailable: {failover_error}" if failover_error else ""
     pending = ", but its table is not written yet" if family.failover_pending else ""
     if family.failover:
         yield from _field("  failover", f"{family.failover}{error}{pending}")

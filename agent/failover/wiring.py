@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from agent.addresses import Family
-from agent.failover.conditions import FailoverCondition, conditions_after
 from agent.failover.counting.failure_reader import FailureReader
 from agent.failover.ejection.detector_thread import DetectorThread
 from agent.failover.ejection.local_ips import LocalIPs
@@ -46,6 +45,7 @@ from agent.proxy.sync.events import (
     SyncEvent,
     WorkerEvent,
 )
+from agent.report.conditions import FailoverCondition
 from agent.report.metrics.catalog import Metrics
 
 if TYPE_CHECKING:
@@ -137,8 +137,6 @@ class FailoverComponents:
 
     def observe(self, event: SyncEvent) -> None:
         """Forward an event, such as an endpoint change, to the components that depend on it."""
-        for condition in conditions_after(event):
-            self._report(condition)
         if isinstance(event, DestinationsChanging):
             self._syncers[event.family].withdraw(event)
         if isinstance(event, FailoverChecked) and not event.error:

@@ -1,12 +1,13 @@
 """Keep the list of the conditions that hold, and log how it changes."""
 
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
 from agent import logs
 from agent.addresses import Family
-from agent.conditions import Cases, Condition, all_conditions
+from agent.conditions import Cases, Condition
 from agent.proxy.cluster.event_recorder import NodeEvent
+from agent.report.conditions import CONDITIONS, ProxyCondition
 from agent.report.status.document import MAX_ERROR_CHARS, MAX_LISTED, ActiveCondition
 from agent.text import abbreviate_list
 
@@ -26,7 +27,14 @@ class ConditionTracker:
         self._create_event = create_event
         self._cases: dict[tuple[Condition, Family | None], Cases] = {}
 
-    def set(self, condition: Condition, cases: Cases, family: Family | None = None) -> None:
+    def set(
+        self,
+        condition: Condition,
+        cases: Cases,
+        family: Family | None = None,
+        *,
+        log_again: bool = False,
+    ) -> None:
         """Replace a condition's cases. Log each new one, or that the last one has ended."""
         declared = condition.value
         scopes = _SCOPES if declared.is_shared else (family,)
@@ -40,7 +48,7 @@ class ConditionTracker:
             self._record(log.info, declared.resolved, **where, condition=declared.reason)
 
         for name, case in cases.items():
-            if name in known:
+            if name in known and not log_again:
                 continue
             fields = {**({} if declared.is_shared else where), **case}
             self._record(getattr(log, declared.level), declared.message, **_shortened(fields))
@@ -49,15 +57,20 @@ class ConditionTracker:
                 note = _fill(note, {"message": declared.message, **fields})
                 self._create_event(NodeEvent(reason, "Sync", note))
 
-    def active(self, ignored: Container[Family]) -> Iterator[ActiveCondition]:
+    def cases(self, condition: Condition, family: Family | None) -> Cases:
+        """Return a condition's current cases in an IP family or, with None, on the node."""
+        return self._cases.get((condition, family), {})
+
+    def active(self) -> Iterator[ActiveCondition]:
         """Yield the conditions that hold, most urgent first.
 
-        Nothing degrades the agent in an ``ignored`` IP family, as it has no Services.
+        Nothing degrades the agent in an IP family that fails to sync but has no Services.
         """
-        for condition in all_conditions():
+        for condition in CONDITIONS:
             for family in _SCOPES:
-                is_moot = family in ignored and condition.value.impact.degrades
-                if (cases := self._cases.get((condition, family))) and not is_moot:
+                is_unused = self.cases(ProxyCondition.UNUSED_FAMILY_FAILING, family)
+                is_moot = is_unused and condition.value.impact.degrades
+                if (cases := self.cases(condition, family)) and not is_moot:
                     yield _describe(condition, cases, family.value if family else "")
 
 

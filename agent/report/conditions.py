@@ -1,4 +1,4 @@
-"""The conditions of the proxy. Failover declares its own."""
+"""Everything that can be wrong with a node. ``agent.conditions`` explains the declarations."""
 
 from agent.conditions import Condition, Declaration, Impact
 
@@ -143,3 +143,67 @@ class ProxyCondition(Condition):
         digest="{family} syncs fail, but no Service has such an address",
         message="sync failed",
     )
+
+
+class FailoverCondition(Condition):
+    """What can be wrong with failover, most urgent first."""
+
+    UNAVAILABLE = Declaration(
+        reason="FailoverUnavailable",
+        summary="Services work, but failover is unavailable",
+        impact=Impact.PROTECTION,
+        label="unavailable",
+        message="failover unavailable",
+        resolved="failover available again",
+        event=("FailoverUnavailable", "Failover is unavailable: {error}"),
+        is_shared=True,
+    )
+    SETS_FULL = Declaration(
+        reason="FailoverSetsFull",
+        summary="Services work, but some connections get no failover because its sets are full",
+        impact=Impact.PROTECTION,
+        label="full sets",
+        detail="{sets}: use 'onenth top' to check whether a client is flooding a Service",
+        message="failover sets full",
+        resolved="failover sets no longer full",
+    )
+    NODES_EJECTED = Declaration(
+        reason="NodesEjected",
+        summary="{count} unreachable and ejected",
+        impact=Impact.PROTECTION,
+        label="ejected",
+        detail="{nodes}",
+        digest="ejected unreachable nodes: {nodes}",
+        message="avoiding the endpoints of unreachable nodes",
+        level="info",  # each node has had its own warning
+    )
+    WORKER_FAILING = Declaration(
+        reason="FailoverWorkerFailing",
+        summary="Services work, but failover cannot detect dead endpoints or reset connections",
+        impact=Impact.PROTECTION,
+        label="failover",
+        message="failover task keeps failing",
+        level="info",  # the attempts have had their own warnings
+    )
+    FAILURES_UNCOUNTED = Declaration(
+        reason="FailuresUncounted",
+        summary="Some failed connections are not counted",
+        impact=Impact.NOTE,
+        label="not counted",
+        detail="some failed connections: {error}",
+        message="some failed connections are not counted",
+    )
+    LIMITED = Declaration(
+        reason="FailoverLimited",
+        summary="Failover is limited",
+        impact=Impact.NOTE,
+        label="limited",
+        detail="{reason}",
+        digest="failover is limited: {reason}",
+        message="failover limited",
+        is_shared=True,
+    )
+
+
+#: All conditions, most urgent first.
+CONDITIONS = sorted([*ProxyCondition, *FailoverCondition], key=lambda each: each.value.impact)

@@ -44,10 +44,12 @@ class ServiceEvents:
                 self._invalid.setdefault(key, set()).add(event)
                 if event not in known:
                     self._create_event(event)
+        self._check_recreated([key])
 
     def keep_problems(self, invalid: Collection[Key | None]) -> None:
-        """Forget the problems of all Services other than those in ``invalid``."""
+        """After a list, forget the problems of all Services other than those in ``invalid``."""
         self._invalid = {key: events for key, events in self._invalid.items() if key in invalid}
+        self._check_recreated(self._oversized)
 
     def set_oversized(self, notes: dict[Key, str]) -> None:
         """Replace the Services that exceed a size limit, and post an Event for each change."""
@@ -58,7 +60,7 @@ class ServiceEvents:
             if event != known.get(key):
                 self._create_event(event)
 
-    def check_recreated(self, keys: Iterable[Key]) -> None:
+    def _check_recreated(self, keys: Iterable[Key]) -> None:
         """Repeat the Event about the size of each of these Services that has a new UID."""
         for key in keys:
             event, uid = self._oversized.get(key), self._record(key).uid

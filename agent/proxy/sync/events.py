@@ -150,13 +150,6 @@ class TakeoverFailed(NamedTuple):
     error: LeftoverError
 
 
-class KernelChecked(NamedTuple):
-    """Kernel settings and routes were checked. Each of ``problems`` ends with its fix."""
-
-    family: Family
-    problems: Sequence[str]
-
-
 class CiliumFound(NamedTuple):
     """Cilium was detected on this node. It load-balances pod traffic to cluster IPs itself."""
 
@@ -295,7 +288,6 @@ SyncEvent = (
     | ConflictChanged
     | LeftoversRemoved
     | TakeoverFailed
-    | KernelChecked
     | CiliumFound
     | HealthPortsChanged
     | DestinationsChanging

@@ -16,7 +16,7 @@ from agent.linux.sysctl import DesiredSetting
 from agent.proxy.node_addresses import CILIUM_INTERFACE
 from agent.proxy.state.model import ServicePort
 from agent.proxy.state.store import Store
-from agent.proxy.sync.events import CiliumFound, KernelChecked, ReportEvent
+from agent.proxy.sync.events import CiliumFound, ConditionChecked, ReportEvent
 from agent.proxy.sync.family_syncer import FamilySyncer
 from agent.report.checks.affinity import check_affinity
 from agent.report.checks.findings import Finding, FindingKind, repeated_findings
@@ -27,6 +27,7 @@ from agent.report.checks.kernel_settings import (
     check_kernel_settings,
 )
 from agent.report.checks.pod_routes import check_pod_routes
+from agent.report.conditions import ProxyCondition
 
 _CHECK_INTERVAL_SECONDS = 30.0
 _RETRY_DELAY_SECONDS = 10.0
@@ -46,7 +47,7 @@ class KernelCheck:
     briefly.
 
     Args:
-        report: Receives a ``KernelChecked`` event per IP family after each check, and
+        report: Receives a ``ConditionChecked`` event per IP family after each check, and
             ``CiliumFound`` if Cilium is running on the node.
         masquerade_all: Whether all cluster IP traffic is masqueraded. If so, the bridge netfilter
             settings aren't checked. They only matter for replies bridged directly between pods,
@@ -87,7 +88,7 @@ class KernelCheck:
             logs.get().warning("cannot check kernel settings, retrying", error=str(error))
             failure = f"kernel settings cannot be checked: {error} (should be: {_CHECK_REMEDY})"
             for family, problems in self._reported.items():
-                self._report(KernelChecked(family, [*problems, failure]))
+                self._set_problems(family, [*problems, failure])
             self._next_check_at = time.monotonic() + _RETRY_DELAY_SECONDS
 
     def _check_all(self) -> None:
@@ -104,12 +105,16 @@ class KernelCheck:
         confirmed = repeated_findings(self._previous, findings, is_resampled=True)
         for family in self._syncers:
             self._reported[family] = [each.message for each in confirmed if each.family is family]
-            self._report(KernelChecked(family, self._reported[family]))
+            self._set_problems(family, self._reported[family])
 
         is_settled = len(self._previous) == len(findings) == len(confirmed)
         delay = _CHECK_INTERVAL_SECONDS if is_settled else RECHECK_DELAY_SECONDS
         self._next_check_at = time.monotonic() + delay
         self._previous = findings
+
+    def _set_problems(self, family: Family, texts: Iterable[str]) -> None:
+        cases = {text: {"problem": text} for text in texts}
+        self._report(ConditionChecked(ProxyCondition.KERNEL_PROBLEM, cases, family))
 
     def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
         """Check once, sampling up to ``size`` IPs. Raises KernelError or OSError."""

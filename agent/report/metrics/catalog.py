@@ -254,20 +254,20 @@ class Metrics(MetricSet):
             "Duration of an iptables-restore or nft run in seconds.",
             ip_family=self._families,
         )
-        self.quarantined_services = self._gauge(
+        self.quarantined_services = self._scraped_gauge(
             "onenth_quarantined_services",
             "Number of Services that are quarantined because the kernel rejected their rules.",
-            ip_family=self._families,
+            ("ip_family",),
         )
-        self.oversized_services = self._gauge(
+        self.oversized_services = self._scraped_gauge(
             "onenth_oversized_services",
             "Number of Services that exceed a size limit and are only partially served.",
-            ip_family=self._families,
+            ("ip_family",),
         )
-        self.unreachable_from_pods = self._gauge(
+        self.unreachable_from_pods = self._scraped_gauge(
             "onenth_unreachable_local_services",
             "Number of Services with externalTrafficPolicy: Local while pods are not recognized.",
-            ip_family=self._families,
+            ("ip_family",),
         )
 
     def _declare_audits(self) -> None:
@@ -283,15 +283,15 @@ class Metrics(MetricSet):
             "Total number of differences that polls and audits found in the kernel's rules.",
             ip_family=self._families,
         )
-        self.kernel_problems = self._gauge(
+        self.kernel_problems = self._scraped_gauge(
             "onenth_kernel_problems",
             "Number of kernel settings and missing routes that affect connections to Services.",
-            ip_family=self._families,
+            ("ip_family",),
         )
-        self.rules_contested = self._gauge(
+        self.rules_contested = self._scraped_gauge(
             "onenth_rules_contested",
             "1 while another program keeps changing onenth's rules, otherwise 0.",
-            ip_family=self._families,
+            ("ip_family",),
         )
 
     def _declare_conntrack(self) -> None:
@@ -320,17 +320,15 @@ class Metrics(MetricSet):
         )
 
     def _declare_failover(self) -> None:
-        self.failover_available = self._gauge(
+        self.failover_available = self._scraped_gauge(
             "onenth_failover_available",
             "0 while the failover table cannot be written, otherwise 1.",
-            ip_family=self._families,
+            ("ip_family",),
         )
-        for family in self._families:
-            self.failover_available.labels(family).set(1)
-        self.failover_full_sets = self._gauge(
+        self.failover_full_sets = self._scraped_gauge(
             "onenth_failover_full_sets",
             "Number of full sets that left a connection without failover in the last minute.",
-            ip_family=self._families,
+            ("ip_family",),
         )
         self.failover_retries = self._scraped_counter(
             "onenth_failover_retries_total",

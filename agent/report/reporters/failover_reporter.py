@@ -1,15 +1,18 @@
-"""Report failover activity in the log, metrics and status."""
+"""Report failover activity in the log, conditions, metrics and status."""
 
 from collections.abc import Callable, Iterator, Mapping
 
 from agent import logs
+from agent.conditions import case_of
 from agent.proxy.state.destinations import ejected_of
 from agent.proxy.state.ejection import AddressProblem, NodeState
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
 from agent.proxy.sync.rate_limit import RateLimit
+from agent.report.conditions import FailoverCondition
 from agent.report.reporters.outputs import Outputs
-from agent.report.status.document import MAX_ERROR_CHARS, OtherNodes, UnprotectedNodes
+from agent.report.status.document import OtherNodes, UnprotectedNodes
+from agent.text import abbreviate_list, pluralize
 
 log = logs.get()
 
@@ -19,6 +22,7 @@ _LINE_BURST = 50
 #: The status lists the nodes that can't be probed, with at most this many names per cause. The cap
 #: is needed because anyone who can write EndpointSlices can invent any number of node names.
 _MAX_NAMES = 100
+_MAX_EJECTED_NAMES = 5
 _ADDRESS_ADVICE = {
     AddressProblem.UNREADABLE: (
         "the agent cannot read Nodes; check that it can reach the API server"
@@ -59,23 +63,30 @@ class FailoverReporter:
                 self.destinations_changed(event)
             case events.FailoverChecked():
                 self.checked(event)
-            case events.FailoverSetsChecked(family, names):
-                self._out.statuses[family].failover_full_sets = names
-                self._out.metrics.failover_full_sets.labels(family.value).set(len(names))
+            case events.FailoverSetsChecked():
+                self._sets_checked(event)
             case events.ConnectionsReset():
                 self.connections_reset(event)
 
     def checked(self, event: events.FailoverChecked) -> None:
         """Record whether the failover table could be written, and log it if it needed repair."""
-        family = event.family.value
-        status = self._out.statuses[event.family]
-        status.failover_pending = False
-        status.failover_limitation = event.limitation or ""
-        status.failover_error = (event.error or "")[:MAX_ERROR_CHARS]
-        self._out.metrics.failover_available.labels(family).set(not event.error)
+        family, conditions = event.family, self._out.conditions
+        self._out.statuses[family].failover_pending = False
         if event.drift:
             text = "failover table was modified, restoring it"
-            self._out.record(log.warning, text, family=family, difference=event.drift)
+            self._out.record(log.warning, text, family=family.value, difference=event.drift)
+        limits = {event.limitation: {"reason": event.limitation}} if event.limitation else {}
+        conditions.set(FailoverCondition.LIMITED, limits, family)
+        effect = "Services work, but connections are not retried and no node is ejected"
+        errors = case_of(event.error or "", effect=effect)
+        conditions.set(FailoverCondition.UNAVAILABLE, errors, family)
+
+    def _sets_checked(self, event: events.FailoverSetsChecked) -> None:
+        family, names, uncounted = event
+        sets = {" ".join(names): {"sets": list(names)}} if names else {}
+        self._out.conditions.set(FailoverCondition.SETS_FULL, sets, family)
+        error = f"too many addresses fail with {', '.join(uncounted)}" if uncounted else ""
+        self._out.conditions.set(FailoverCondition.FAILURES_UNCOUNTED, case_of(error), family)
 
     def nodes_probed(self, event: events.NodesProbed) -> None:
         """Report newly ejected and restored nodes, and update the node counts.
@@ -110,6 +121,10 @@ class FailoverReporter:
         self._out.metrics.failover_nodes.labels("answering").set(self.other_nodes.answering)
         self._out.metrics.failover_nodes.labels("ejected").set(len(ejected))
         self._out.metrics.failover_nodes.labels("unanswered").set(len(unanswered) + len(problems))
+
+        count = pluralize(len(ejected), "node is", "nodes are")
+        case = {"count": count, "nodes": abbreviate_list(sorted(ejected), _MAX_EJECTED_NAMES)}
+        self._out.conditions.set(FailoverCondition.NODES_EJECTED, {"": case} if ejected else {})
 
     def destinations_changed(self, event: events.DestinationsChanged) -> None:
         """Update the ejected endpoints in the status and metrics after a change to the rules."""

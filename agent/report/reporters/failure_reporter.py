@@ -14,6 +14,7 @@ from agent.proxy.state.failures import (
 )
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync import events
+from agent.report.conditions import FailoverCondition
 from agent.report.health.agent_health import HealthState
 from agent.report.reporters.outages import Outages, Series
 from agent.report.reporters.outputs import Outputs
@@ -76,10 +77,11 @@ class FailureReporter:
 
     def not_counted(self) -> str:
         """Return why failures aren't counted, or an empty string if they are."""
-        statuses = self._out.statuses.values()
-        if any(status.failover == str(FailoverLevel.NONE) for status in statuses):
+        statuses, cases = self._out.statuses, self._out.conditions.cases
+        if any(status.failover == str(FailoverLevel.NONE) for status in statuses.values()):
             return "failover is set to none"
-        families = " and ".join(status.family for status in statuses if status.failover_error)
+        failing = (family for family in statuses if cases(FailoverCondition.UNAVAILABLE, family))
+        families = " and ".join(family.value for family in failing)
         return f"{families} failover is unavailable" if families else ""
 
     def invalid_flows(self) -> tuple[InvalidFlow, ...]:

@@ -1,11 +1,8 @@
-"""Report on the node: its Node object, its kernel, and other programs that write Service rules."""
-
-from collections.abc import Sequence
+"""Report on the node: its Node object, and other programs that write Service rules."""
 
 import msgspec
 
 from agent import logs
-from agent.addresses import Family
 from agent.conditions import case_of
 from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
@@ -37,14 +34,13 @@ class NodeReporter:
             case events.ConflictChanged():
                 self._conflict_changed(event)
             case events.LeftoversRemoved(family, names):
-                self._set_takeover_error(family, "")
+                self._out.conditions.set(ProxyCondition.TAKEOVER_FAILING, {}, family)
                 if names:
                     text = "removed leftovers from another proxy mode"
                     self._out.record(log.info, text, family=family.value, leftovers=sorted(names))
             case events.TakeoverFailed(family, error):
-                self._set_takeover_error(family, str(error)[:MAX_ERROR_CHARS])
-            case events.KernelChecked(family, problems):
-                self._kernel_checked(family, problems)
+                cases = case_of(str(error)[:MAX_ERROR_CHARS])
+                self._out.conditions.set(ProxyCondition.TAKEOVER_FAILING, cases, family)
             case events.CiliumFound() if "Cilium" not in self.facts:
                 effect = "handles cluster IPs for pods; these connections get no failover"
                 self.facts["Cilium"] = effect
@@ -73,7 +69,6 @@ class NodeReporter:
 
     def _conflict_changed(self, event: events.ConflictChanged) -> None:
         family, conditions = event.family, self._out.conditions
-        self._out.metrics.rules_contested.labels(family.value).set(event.ongoing)
         if not event.ongoing:
             conditions.set(ProxyCondition.RULES_CONTESTED, {}, family)
             conditions.set(ProxyCondition.KUBE_PROXY_RUNNING, {}, family)
@@ -85,13 +80,3 @@ class NodeReporter:
             conditions.set(ProxyCondition.KUBE_PROXY_RUNNING, {}, family)
             remedy = "stop kube-proxy, a second agent, or whatever keeps reloading the firewall"
             conditions.set(ProxyCondition.RULES_CONTESTED, {"": {"remedy": remedy}}, family)
-
-    def _set_takeover_error(self, family: Family, error: str) -> None:
-        self._out.statuses[family].takeover_error = error
-        self._out.conditions.set(ProxyCondition.TAKEOVER_FAILING, case_of(error), family)
-
-    def _kernel_checked(self, family: Family, texts: Sequence[str]) -> None:
-        self._out.statuses[family].kernel_problems = tuple(texts)
-        self._out.metrics.kernel_problems.labels(family.value).set(len(texts))
-        cases = {text: {"problem": text} for text in texts}
-        self._out.conditions.set(ProxyCondition.KERNEL_PROBLEM, cases, family)

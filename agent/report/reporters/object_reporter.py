@@ -19,7 +19,6 @@ class ObjectReporter:
             lambda kind, number: outputs.metrics.invalid_objects.labels(kind.value).set(number)
         )
         self._out = outputs
-        self._oversized: Oversized = {}
 
     def observe(self, event: events.SyncEvent) -> None:
         """Report an event, or ignore it if it isn't the result of a validation."""
@@ -37,27 +36,22 @@ class ObjectReporter:
                 self.invalid.update(kind, key, texts, "invalid part of object ignored", refusals)
                 if kind is Kind.SERVICE:
                     service_events.set_problems(key, problems)
-                    service_events.check_recreated([key])
             case events.ListChecked(kind, invalid):
                 self.invalid.keep(kind, invalid)
                 if kind is Kind.SERVICE:
                     service_events.keep_problems(invalid)
-                    service_events.check_recreated(self._oversized)
             case events.OversizedChanged(services):
                 self._oversized_changed(services)
 
     def _oversized_changed(self, services: Oversized) -> None:
         remedy = "split the Service"
-        self._oversized = services
         self._out.service_events.set_oversized(
             {key: f"{reason}; {remedy}" for key, (_, reason) in services.items()}
         )
-        for family, status in self._out.statuses.items():
-            reasons = {key: why for key, (families, why) in services.items() if family in families}
-            status.set_oversized(reasons)
-            self._out.metrics.oversized_services.labels(family.value).set(len(reasons))
+        for family in self._out.statuses:
             cases = {
                 str(key): {"service": str(key), "reason": reason, "remedy": remedy}
-                for key, reason in sorted(reasons.items())
+                for key, (families, reason) in sorted(services.items())
+                if family in families
             }
             self._out.conditions.set(ProxyCondition.SERVICES_OVERSIZED, cases, family)

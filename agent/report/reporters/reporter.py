@@ -4,14 +4,15 @@ The reporters turn the events of ``agent.proxy.sync.events`` into logs, metrics,
 Kubernetes Events. The *status* is the summary of the agent's state that is served on ``/statusz``.
 """
 
-import copy
 import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
-from agent import logs
-from agent.conditions import all_conditions
+import msgspec
+
+from agent.addresses import Family
 from agent.linux.worker import Worker, lasting_cases
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.cluster.objects import Kind
@@ -19,11 +20,12 @@ from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
 from agent.proxy.sync import events
 from agent.report.condition_tracker import ConditionTracker
-from agent.report.conditions import ProxyCondition
+from agent.report.conditions import CONDITIONS, FailoverCondition, ProxyCondition
 from agent.report.health.agent_health import HealthState
 from agent.report.http.http_server import Listener
 from agent.report.journal import Journal
 from agent.report.metrics.catalog import Metrics
+from agent.report.metrics.condition_gauges import derive_gauges
 from agent.report.reporters.failover_reporter import FailoverReporter
 from agent.report.reporters.failure_reporter import FailureReporter
 from agent.report.reporters.node_reporter import NodeReporter
@@ -31,10 +33,15 @@ from agent.report.reporters.object_reporter import ObjectReporter
 from agent.report.reporters.outputs import Outputs
 from agent.report.reporters.sync_reporter import SyncReporter
 from agent.report.service_events import ServiceEvents
-from agent.report.status.document import ActiveCondition, FamilyStatus, Status, rfc3339
+from agent.report.status.document import (
+    MAX_LISTED,
+    ActiveCondition,
+    FamilyStatus,
+    QuarantinedService,
+    Status,
+    rfc3339,
+)
 from agent.report.status.summary import summarize
-
-log = logs.get()
 
 
 @dataclass(eq=False, kw_only=True)
@@ -85,6 +92,7 @@ class Reporter:
         self._failover = FailoverReporter(self.failover, outputs, self.health.monotonic)
 
         self.metrics.conditions.read_from(self._measure_conditions)
+        derive_gauges(self.metrics, self._conditions, self._statuses, self._lock)
         self.metrics.service_failures.read_from(self._measure_failures)
         for family in self._statuses:
             # Left at 0, this timestamp would suggest that the last sync was in 1970.
@@ -149,18 +157,7 @@ class Reporter:
         ``about`` is as in ``InvalidObjects.status``.
         """
         with self._lock:
-            now = self.health.monotonic()
-            overdue = self.health.overdue_families()
-            families = []
-            for family, health in self.health.families.items():
-                status = self._statuses[family]
-                since = health.pending_since
-                status.pending_seconds = None if since is None else round(now - since, 1)
-                status.overdue = family in overdue
-                status.ignored = health.is_ignored
-                status.contested = health.is_contested
-                families.append(copy.copy(status))
-
+            families = tuple(map(self._family_status, self._statuses))
             conditions = self._active_conditions()
             summary = summarize(families, conditions)
             kinds = Kind.SERVICE, Kind.SLICE
@@ -172,7 +169,7 @@ class Reporter:
                 at=rfc3339(self.health.wall()),
                 started=rfc3339(self._started),
                 pending={kind.value: self._syncs.pending_count(kind) for kind in kinds},
-                families=tuple(families),
+                families=families,
                 invalid_objects=self._objects.invalid.status(about),
                 unserved=self._objects.invalid.unserved(),
                 events=tuple(self._journal.events),
@@ -184,6 +181,25 @@ class Reporter:
                 failures_not_counted=self._failures.not_counted(),
                 invalid_flows=self._failures.invalid_flows(),
             )
+
+    def _family_status(self, family: Family) -> FamilyStatus:
+        since = self.health.families[family].pending_since
+        quarantined = self._conditions.cases(ProxyCondition.SERVICES_QUARANTINED, family)
+        takeover = self._conditions.cases(ProxyCondition.TAKEOVER_FAILING, family)
+        syncs = self._conditions.cases(ProxyCondition.SYNC_FAILING, family)
+        failover = self._conditions.cases(FailoverCondition.UNAVAILABLE, family)
+        return msgspec.structs.replace(
+            self._statuses[family],
+            pending_seconds=None if since is None else round(self.health.monotonic() - since, 1),
+            ignored=self.health.families[family].is_ignored,
+            sync_error="".join(str(case["error"])[:500] for case in syncs.values()),
+            failover_error="".join(failover)[:500],
+            takeover_error="".join(str(case["error"]) for case in takeover.values()),
+            quarantined=tuple(
+                QuarantinedService(str(case["service"]), str(case["reason"]), str(case["retry_at"]))
+                for case in islice(quarantined.values(), MAX_LISTED)
+            ),
+        )
 
     def _check_health(self) -> None:
         watches = {}
@@ -198,8 +214,7 @@ class Reporter:
 
     def _active_conditions(self) -> tuple[ActiveCondition, ...]:
         self._check_health()  # the main loop may be too stuck to call ``step``
-        ignored = {family for family, health in self.health.families.items() if health.is_ignored}
-        return tuple(self._conditions.active(ignored))
+        return tuple(self._conditions.active())
 
     def _measure_failures(self) -> dict[tuple[str, ...], float]:
         with self._lock:
@@ -208,7 +223,8 @@ class Reporter:
     def _measure_conditions(self) -> dict[tuple[str, ...], float]:
         with self._lock:
             active = {condition.reason for condition in self._active_conditions()}
-        declarations = (condition.value for condition in all_conditions())
+        possible = list(ProxyCondition) if self.failover is FailoverLevel.NONE else CONDITIONS
+        declarations = (condition.value for condition in possible)
         return {
             (each.reason, str(each.impact.degrades).lower()): each.reason in active
             for each in declarations

@@ -1,5 +1,7 @@
 """Report syncs and audits. Each sync is logged as one line, with its triggers and result."""
 
+import functools
+import heapq
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -61,12 +63,14 @@ class SyncReporter:
         }
         self._statistics: dict[Family, RuleStatistics] = {}
         self._unlisted = set(REQUIRED_KINDS)
+        for kind, gauge in outputs.metrics.pending.items():
+            gauge.set_function(functools.partial(self.pending_count, kind))
 
     def observe(self, event: events.SyncEvent) -> None:
         """Report an event, or ignore it if it has no bearing on syncs."""
         match event:
             case events.SyncRequested(family, has_services):
-                self._report_failure(family, has_services=has_services)
+                self._report_failure(family, has_services=has_services, log_again=False)
             case events.Synced():
                 self._synced(event)
             case events.SyncFailed():
@@ -103,15 +107,10 @@ class SyncReporter:
         self._out.metrics.changes[event.kind].inc(event.number)
         for family in event.families & self._families.keys():
             self._families[family].reasons[f"{event.kind.value} changed"] += event.number
-        self._measure_pending()
 
     def pending_count(self, kind: Kind) -> int:
         """Count an object kind's unsynced changes per IP family, and return the highest count."""
         return max(state.reasons[f"{kind.value} changed"] for state in self._families.values())
-
-    def _measure_pending(self) -> None:
-        for kind, gauge in self._out.metrics.pending.items():
-            gauge.set(self.pending_count(kind))
 
     def _synced(self, event: events.Synced) -> None:
         family = event.family
@@ -137,14 +136,12 @@ class SyncReporter:
         state.reasons -= state.covered
         state.status.last_sync = rfc3339(now)
         state.status.failures = 0
-        state.status.sync_error = ""
         state.failure = {}
         self._out.conditions.set(ProxyCondition.SYNC_FAILING, {}, family)
         self._out.conditions.set(ProxyCondition.UNUSED_FAMILY_FAILING, {}, family)
         statistics = self._statistics[family] = event.syncer.statistics()
         state.status.set_rules(statistics)
 
-        self._measure_pending()
         self._out.metrics.measure_sync(event, statistics, now)
         self._out.metrics.measure_totals(self._statistics.values())
 
@@ -155,8 +152,6 @@ class SyncReporter:
 
     def _report_quarantine(self, family: Family, entries: Mapping[Key, QuarantineEntry]) -> None:
         clock_offset = self._health.wall() - self._health.monotonic()
-        self._out.statuses[family].set_quarantined(entries, clock_offset)
-        self._out.metrics.quarantined_services.labels(family.value).set(len(entries))
         cases = {
             str(key): {
                 "service": str(key),
@@ -175,10 +170,10 @@ class SyncReporter:
             state.local_services.update()
             affected = state.local_services.keys
 
-        state.status.set_unreachable_from_pods(affected)
-        self._out.metrics.unreachable_from_pods.labels(family.value).set(len(affected))
-        names = abbreviate_list(state.status.unreachable_from_pods, _MAX_NAMES, total=len(affected))
-        cases = {"": {"services": names, "effect": _UNRECOGNIZED_PODS_ADVICE}} if affected else {}
+        count = len(affected)
+        names = abbreviate_list(heapq.nsmallest(_MAX_NAMES, affected), _MAX_NAMES, total=count)
+        case = {"services": names, "count": count, "effect": _UNRECOGNIZED_PODS_ADVICE}
+        cases = {"": case} if affected else {}
         self._out.conditions.set(ProxyCondition.PODS_UNRECOGNIZED, cases, family)
 
     def _report_size_limit(self, family: Family, error: RestoreError | None) -> None:
@@ -215,7 +210,6 @@ class SyncReporter:
         state = self._families[family]
         why = self._sync_reasons(family)
         state.reasons["last sync failed"] += 1
-        state.status.sync_error = str(error)[:MAX_ERROR_CHARS]
         state.status.failures += 1
         has_services = self._health.families[family].has_services
         if has_services and family in self._health.overdue_families():
@@ -233,14 +227,16 @@ class SyncReporter:
         state.failure = {
             "full": event.full,
             "why": why,
-            "error": state.status.sync_error,
+            "error": str(error),
             "seconds": round(event.seconds, 4),
             "retry_seconds": round(event.retry_seconds, 2),
             **{name: value for name, value in details.items() if value},
         }
-        self._report_failure(family, has_services=has_services)
+        failures = state.status.failures
+        is_logged = failures <= _FIRST_FAILURES_LOGGED or failures % _FAILURES_PER_LOG_LINE == 0
+        self._report_failure(family, has_services=has_services, log_again=is_logged)
 
-    def _report_failure(self, family: Family, *, has_services: bool) -> None:
+    def _report_failure(self, family: Family, *, has_services: bool, log_again: bool) -> None:
         """Report a failed sync by whether the family has Services, which can change any time."""
         state = self._families[family]
         if not state.failure:
@@ -250,20 +246,17 @@ class SyncReporter:
             case["effect"] = f"none while no Service has an {family.value} address"
             case["remedy"] = family_remedy(family.value)
 
-        # The case is logged whenever its name changes.
-        failures = state.status.failures
-        name = f"{min(failures, _FIRST_FAILURES_LOGGED)} {failures // _FAILURES_PER_LOG_LINE}"
-        in_use, unused = ({name: case}, {}) if has_services else ({}, {name: case})
-        self._out.conditions.set(ProxyCondition.SYNC_FAILING, in_use, family)
-        self._out.conditions.set(ProxyCondition.UNUSED_FAMILY_FAILING, unused, family)
+        in_use, unused = ({"": case}, {}) if has_services else ({}, {"": case})
+        conditions = self._out.conditions
+        conditions.set(ProxyCondition.SYNC_FAILING, in_use, family, log_again=log_again)
+        conditions.set(ProxyCondition.UNUSED_FAMILY_FAILING, unused, family, log_again=log_again)
 
     def _sync_reasons(self, family: Family) -> list[str]:
         """List what triggered a sync, most frequent first, such as ``Service changed (3)``."""
-        status = self._families[family].status
         default = "retry of an incomplete sync"
-        if status.quarantined:
+        if self._out.conditions.cases(ProxyCondition.SERVICES_QUARANTINED, family):
             default = "retry of quarantined Services"
-        elif status.check_error:
+        elif self._out.conditions.cases(ProxyCondition.CHECK_FAILING, family):
             default = "rules could not be checked"
         reasons = self._families[family].covered.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
@@ -275,7 +268,6 @@ class SyncReporter:
         state.status.last_audit = rfc3339(self._health.wall())
         # One success doesn't clear the error, which may be about other chains or about failover.
         if not state.has_failed_check:
-            state.status.check_error = ""
             self._out.conditions.set(ProxyCondition.CHECK_FAILING, {}, event.family)
         state.has_failed_check = False
         result = "different" if count else "same"
@@ -302,10 +294,7 @@ class SyncReporter:
         self._out.create_event(NodeEvent("RulesModifiedExternally", "Audit", note))
 
     def _audit_failed(self, event: events.AuditFailed) -> None:
-        family = event.family.value
-        error = str(event.error)[:MAX_ERROR_CHARS]
-        self._out.metrics.audit_rounds.labels(family, "failed").inc()
-        state = self._families[event.family]
-        state.has_failed_check = True
-        state.status.check_error = error
-        self._out.conditions.set(ProxyCondition.CHECK_FAILING, {"": {"error": error}}, event.family)
+        family, error = event.family, str(event.error)
+        self._out.metrics.audit_rounds.labels(family.value, "failed").inc()
+        self._families[family].has_failed_check = True
+        self._out.conditions.set(ProxyCondition.CHECK_FAILING, {"": {"error": error}}, family)

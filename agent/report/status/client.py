@@ -1,4 +1,8 @@
-"""Get the status of a running agent, for the commands on its node."""
+"""Get the status of a running agent, for the commands on its node.
+
+Neither transport can replace the other. HTTP needs no privileges, but the metrics server can be
+turned off. Netlink works without knowing the agent's flags, but requires CAP_NET_ADMIN.
+"""
 
 import http
 from urllib.parse import urlencode

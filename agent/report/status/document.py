@@ -2,20 +2,18 @@
 
 import datetime as dt
 import enum
-import heapq
 import ipaddress
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
 from agent.addresses import Family, split_endpoint
-from agent.proxy.cluster.objects import Key
+from agent.conditions import Condition
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
 from agent.proxy.state.failures import InvalidFlow, severity, take_turns
 from agent.proxy.state.model import DetectLocal, NodeConfig
 from agent.proxy.sync.family_syncer import RuleStatistics
-from agent.proxy.sync.quarantine import QuarantineEntry
 
 #: Error messages are truncated to this length.
 MAX_ERROR_CHARS = 500
@@ -80,7 +78,6 @@ class QuarantinedService(msgspec.Struct, frozen=True, rename="camel"):
 
     service: str
     reason: str
-    rejections: int
     retry_at: str
 
 
@@ -116,7 +113,8 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     """The state of the rules for IPv4 or IPv6.
 
     ``last_sync`` and ``last_audit`` are RFC 3339 timestamps, and are empty until the first sync or
-    audit. Services are identified as ``namespace/name``.
+    audit. Services are identified as ``namespace/name``. Problems are in ``Status.conditions``,
+    from which the stable fields ``takeover_error`` and ``quarantined`` are derived.
     """
 
     family: str
@@ -131,25 +129,14 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     last_sync: str = ""
     last_audit: str = ""
     pending_seconds: float | None = None  # age of the oldest unsynced change; None if in sync
-    overdue: bool = False  # a change has been pending long enough to fail the health checks
     failures: int = 0  # failed syncs since the last successful one
-    sync_error: str = ""  # why the last sync failed; empty if it succeeded
-    check_error: str = ""  # why the rules couldn't be checked for drift in the last audit period
+    ignored: bool = False
+    sync_error: str = ""
+    failover_error: str = ""
     takeover_error: str = ""  # why a previous proxy's rules can't be removed
-    ignored: bool = False  # syncs are failing, but harmlessly: the family has no Services
-    contested: bool = False  # another program keeps changing onenth's rules
     quarantined: tuple[QuarantinedService, ...] = ()
-    oversized: dict[str, str] = {}  # Services that exceed a size limit, with the reason
-    #: Services with ``externalTrafficPolicy: Local``, if traffic from pods isn't detected.
-    unreachable_from_pods: tuple[str, ...] = ()
-    kernel_problems: tuple[str, ...] = ()  # kernel settings and missing routes that affect traffic
     failover: str = ""  # the agent's ``failover`` setting: none, retry, eject or full
     failover_pending: bool = False  # the first write of the failover table hasn't finished
-    failover_error: str = ""  # why the failover table can't be written
-    failover_limitation: str = ""  # the failover features that this kernel doesn't support
-    #: The nftables sets in the failover table that overflowed in the last minute. A connection that
-    #: can't be recorded because a set is full gets no failover.
-    failover_full_sets: tuple[str, ...] = ()
     ejected: dict[str, tuple[str, ...]] = {}  # IPs of the ejected endpoints, by Service
 
     def set_node(self, node: NodeConfig) -> None:
@@ -163,31 +150,6 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
         self.endpoints = statistics.endpoints
         self.rules = statistics.rules
         self.dispatch = statistics.layout
-
-    def set_oversized(self, reasons: Mapping[Key, str]) -> None:
-        """Record up to 100 oversized Services, sorted by namespace and name."""
-        self.oversized = {str(key): reasons[key] for key in sorted(reasons)[:MAX_LISTED]}
-
-    def set_unreachable_from_pods(self, services: Collection[Key]) -> None:
-        """Record up to 100 affected Services, sorted by namespace and name."""
-        first = heapq.nsmallest(MAX_LISTED, services)
-        self.unreachable_from_pods = tuple(map(str, first))
-
-    def set_quarantined(self, entries: Mapping[Key, QuarantineEntry], clock_offset: float) -> None:
-        """Record up to 100 quarantined Services, sorted by namespace and name.
-
-        ``clock_offset`` is Unix time minus monotonic time. Adding it to an entry's monotonic retry
-        time gives a timestamp that can be displayed.
-        """
-        self.quarantined = tuple(
-            QuarantinedService(
-                service=str(service),
-                reason=entry.reason[:MAX_ERROR_CHARS],
-                rejections=entry.rejections,
-                retry_at=rfc3339(entry.until + clock_offset),
-            )
-            for service, entry in sorted(entries.items())[:MAX_LISTED]
-        )
 
 
 class UnprotectedNodes(msgspec.Struct, frozen=True, rename="camel"):
@@ -290,6 +252,13 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     past_failures: tuple[FailingService, ...] = ()  # those that have ended within the last hour
     failures_not_counted: str = ""  # why that list may be empty although Services fail
     invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
+
+    def details(self, condition: Condition, family: str = "") -> tuple[str, ...]:
+        """Return the text of each case that a condition has in an IP family, or on the node."""
+        for each in self.conditions:
+            if (each.reason, each.family) == (condition.value.reason, family):
+                return each.details
+        return ()
 
 
 def family_remedy(failing: str) -> str:

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agent.conditions import Impact, all_conditions
+from agent.conditions import Impact
+from agent.report.conditions import CONDITIONS, ProxyCondition
 from agent.report.status.document import ActiveCondition, AgentState, FamilyStatus
 
 
@@ -19,12 +20,14 @@ def summarize(families: Sequence[FamilyStatus], conditions: Sequence[ActiveCondi
     if conditions and conditions[0].degrades:
         return Summary(AgentState.DEGRADED, conditions[0].summary)
 
-    families = [family for family in families if not family.ignored]
+    reason = ProxyCondition.UNUSED_FAMILY_FAILING.value.reason
+    unused = {condition.family for condition in conditions if condition.reason == reason}
+    families = [each for each in families if each.family not in unused]
     if not all(family.last_sync for family in families):
         return Summary(AgentState.STARTING, "Starting")
     if any(family.pending_seconds is not None for family in families):
         return Summary(AgentState.HEALTHY, "Changes are pending")
 
-    caveats = {each.value.reason for each in all_conditions() if each.value.impact is Impact.CAVEAT}
+    caveats = {each.value.reason for each in CONDITIONS if each.value.impact is Impact.CAVEAT}
     texts = (condition.summary for condition in conditions if condition.reason in caveats)
     return Summary(AgentState.HEALTHY, next(texts, "Healthy: rules are up to date"))

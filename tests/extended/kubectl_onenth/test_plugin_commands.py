@@ -13,9 +13,8 @@ from msgspec.structs import replace
 from agent.addresses import Family
 from agent.build import build_version
 from agent.diagnostics.top.statistics import EndpointRow, Row
-from agent.failover.conditions import FailoverCondition
 from agent.report.checks.findings import Finding, FindingKind
-from agent.report.conditions import ProxyCondition
+from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.status.document import OtherNodes, QuarantinedService, UnprotectedNodes
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, namespace_object
 from tests.support.kubectl_onenth.plugin import (
@@ -102,7 +101,7 @@ def test_verify_does_not_count_an_unchecked_node_as_healthy(cluster: ExecCluster
 
 def test_status_reports_an_oversized_service_as_not_quarantined(cluster: ExecCluster) -> None:
     oversized = active(ProxyCondition.SERVICES_OVERSIZED, "shop/big")
-    status = agent_status(synced_family(oversized={"shop/big": "too big"}), conditions=oversized)
+    status = agent_status(synced_family(), conditions=oversized)
     cluster.reset([FakeNode("node-1", printing(status))])
 
     (row,) = json.loads(kubectl_onenth(cluster, "status", "-o", "json").stdout)["nodes"]
@@ -116,7 +115,7 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
 
     Its row must count that as one Service, not two.
     """
-    quarantined = (QuarantinedService("shop/big", "rejected", 1, ""),)
+    quarantined = (QuarantinedService("shop/big", "rejected", ""),)
     degraded = agent_status(
         synced_family(quarantined=quarantined),
         synced_family("IPv6", quarantined=quarantined),

@@ -17,12 +17,13 @@ from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
 from agent.proxy.state.failures import Failure, Reason
 from agent.proxy.sync.events import FailuresCounted
+from agent.report.conditions import CONDITIONS
 from agent.report.http.http_server import HttpServer
 from agent.report.http.responses import constant
 from agent.report.status.page import status_routes
 from tests.support import decoded as cluster
 from tests.support.report import chromium
-from tests.support.report.conditions import CONDITIONS, provoke
+from tests.support.report.conditions import provoke
 from tests.support.report.reporting_harness import ReportingHarness
 
 HTML = "<img/src=x/onerror=document.title='broken'>&amp;"

@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from agent.cli.status import as_text
+from agent.report.conditions import FailoverCondition
 from agent.report.status.document import AgentState, FamilyStatus, Status
 from tests.support.paths import ROOT
+from tests.support.report.conditions import active
 
 PROGRAMS = ("docker", "kind", "kubectl")
 
@@ -59,8 +61,24 @@ def output_with(directory: Path, failover_error: str) -> str:
     ``failover_error`` is the reason why failover (routing around dead endpoints) is unavailable, or
     "" if it works.
     """
-    family = FamilyStatus("IPv4", failover="eject", failover_error=failover_error)
-    status = Status(AgentState.HEALTHY, "", "iptables", {}, "", "", {}, (family,), (), (), {})
+    family = FamilyStatus("IPv4", failover="eject")
+    conditions = (
+        active(FailoverCondition.UNAVAILABLE, error=failover_error) if failover_error else ()
+    )
+    status = Status(
+        AgentState.HEALTHY,
+        "",
+        "iptables",
+        {},
+        "",
+        "",
+        {},
+        (family,),
+        (),
+        (),
+        {},
+        conditions=conditions,
+    )
     (directory / "status").write_text("\n".join(as_text(status)))
     done = create(directory, f'case "$*" in *"onenth status") cat {directory}/status ;; esac')
     assert done.returncode == 0, done.stderr

@@ -81,7 +81,7 @@ def _table_rejected(run: Run, rng: random.Random) -> Iterator[None]:
         if rng.random() < 0.3:
             run.agent.stop()
             run.agent.start()
-        until(lambda: run.status(family)["failoverError"], what=run.agent.recent_log)
+        until(lambda: "FailoverUnavailable" in run.status(family), what=run.agent.recent_log)
         yield
         run.settle()  # Service changes made during the fault must still reach the kernel
         run.wait_until_healthy()

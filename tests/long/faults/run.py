@@ -68,8 +68,8 @@ _FAMILIES = (Family.V4, Family.V6)
 #: as "synced", so ``_event_name`` gives this name to the full ones. Syncs that repair externally
 #: modified rules don't count.
 FULL_SYNC = "synced in full"
-#: The ``/statusz`` fields that must be empty once failover has recovered.
-_FAILOVER_PROBLEMS = ("failoverError", "checkError", "ejected")
+#: The entries of ``Run.status`` that must be empty once failover has recovered.
+_FAILOVER_PROBLEMS = ("FailoverUnavailable", "CheckFailing", "ejected")
 
 
 class GuaranteeError(Exception):
@@ -285,9 +285,11 @@ class Run:
         return tables(self.node, self.backend, family.value)
 
     def status(self, family: Family) -> dict[str, Any]:
-        """Return one IP family's section of the agent's ``/statusz`` response."""
-        statuses = json.loads(self.agent.get("/statusz", 10249).body)["families"]
-        return dict(next(status for status in statuses if status["family"] == family.value))
+        """Return an IP family's section of ``/statusz``, and its conditions' details by reason."""
+        status = json.loads(self.agent.get("/statusz", 10249).body)
+        (section,) = (each for each in status["families"] if each["family"] == family.value)
+        conditions = (each for each in status["conditions"] if each["family"] == family.value)
+        return dict(section) | {each["reason"]: each["details"] for each in conditions}
 
     def churn(self, rng: random.Random) -> None:
         """Force a sync by creating, updating or deleting Services that get no test traffic."""
@@ -382,13 +384,13 @@ class Run:
             lines = []
             for family, expected in wanted.items():
                 status = self.status(family)
-                if or_degraded and (status["failoverError"] or status["checkError"]):
+                if or_degraded and (status.keys() & {"FailoverUnavailable", "CheckFailing"}):
                     continue
                 lines += [
                     f"{family.value} {line}"
                     for line in (
                         *differences(expected, failover_table(self.node, family)),
-                        *(f"{key}: {status[key]}" for key in _FAILOVER_PROBLEMS if status[key]),
+                        *(f"{key}: {status[key]}" for key in _FAILOVER_PROBLEMS if status.get(key)),
                     )
                 ]
             return lines

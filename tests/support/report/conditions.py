@@ -3,21 +3,17 @@
 import re
 
 from agent.addresses import Family
-from agent.conditions import all_conditions
-from agent.failover.conditions import FailoverCondition
 from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.sync.events import ConditionChecked, SyncRequested
 from agent.report.condition_tracker import ConditionTracker
 from agent.report.conditions import ProxyCondition
 
-CONDITIONS = all_conditions()
-assert {*ProxyCondition, *FailoverCondition} <= set(CONDITIONS)
-
 
 def example_case(condition):
     """Return a value for each placeholder in the declaration, such as ``some error``."""
     names = set(re.findall(r"{(\w+)}", repr(condition.value))) - {"family", "message", "names"}
-    return {name: f"some {name}" for name in names}
+    case = {name: f"some {name}" for name in names}
+    return case | {"count": 1} if condition is ProxyCondition.PODS_UNRECOGNIZED else case
 
 
 def provoke(harness, condition):
@@ -37,4 +33,4 @@ def active(condition, name="", **fields):
     """Return ``Status.conditions`` for an agent that has just this condition, with one case."""
     tracker = ConditionTracker(lambda *_args, **_fields: None, lambda _event: None)
     tracker.set(condition, {name: example_case(condition) | fields}, Family.V4)
-    return tuple(tracker.active(ignored=()))
+    return tuple(tracker.active())

@@ -3,6 +3,7 @@
 from typing import Any
 
 from agent.addresses import Family
+from agent.conditions import Condition
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.sync.events import SyncEvent
 from agent.report.health.agent_health import HealthState
@@ -54,6 +55,10 @@ class ReportingHarness(ControllerHarness):
     def record(self, notice: NodeEvent) -> None:
         """Collect a Kubernetes Event in ``notices`` instead of sending it to an API server."""
         self.notices.append(notice)
+
+    def details(self, condition: Condition) -> tuple[str, ...]:
+        """Return the text of each case that a condition has in IPv4."""
+        return self.status.details(condition, "IPv4")
 
     def metric(self, name: str, **labels: str) -> float | None:
         """Return the value of a Prometheus sample, or None if there is no such sample."""

@@ -15,6 +15,7 @@ from agent.cli.status import as_text
 from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import ObjectRejected
 from agent.proxy.sync.events import OversizedChanged
+from agent.report.conditions import FailoverCondition
 from agent.report.http.http_server import HttpServer
 from agent.report.http.local_http import LocalHttpError, fetch
 from agent.report.http.responses import constant, text
@@ -23,6 +24,7 @@ from agent.report.status.document import FamilyStatus, OtherNodes, UnprotectedNo
 from agent.report.status.page import status_routes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
+from tests.support.report.conditions import active
 from tests.support.report.reporting_harness import ReportingHarness
 
 
@@ -184,8 +186,9 @@ def test_status_reports_a_conflict_with_another_proxy(harness: ReportingHarness)
 
 def test_status_shows_the_failover_state(harness: ReportingHarness) -> None:
     ejected: dict[str, tuple[str, ...]] = {f"shop/web{n}": ("10.64.0.1",) for n in range(7)}
-    family = FamilyStatus("IPv4", failover="eject", failover_error="no nft", ejected=ejected)
-    lines = list(as_text(replace(harness.status, families=(family,))))
+    family = FamilyStatus("IPv4", failover="eject", ejected=ejected)
+    conditions = active(FailoverCondition.UNAVAILABLE, error="no nft")
+    lines = list(as_text(replace(harness.status, families=(family,), conditions=conditions)))
 
     assert "  failover      eject, but unavailable: no nft" in lines
     assert "  ejected       shop/web0: 10.64.0.1" in lines

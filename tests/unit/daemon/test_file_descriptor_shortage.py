@@ -21,7 +21,7 @@ from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.kernel.legacy_chains import legacy_tables
 from agent.proxy.state.store import Store
-from agent.proxy.sync.events import KernelChecked
+from agent.proxy.sync.events import ConditionChecked
 from agent.proxy.sync.takeover import Leftover, LeftoverList
 from agent.report.checks.settings_check import KernelCheck
 
@@ -94,8 +94,8 @@ def test_a_failed_settings_check_is_a_kernel_problem() -> None:
         check.step()
 
     (event,) = report.call_args.args
-    assert isinstance(event, KernelChecked)
-    assert "Too many open files" in str(event.problems)
+    assert isinstance(event, ConditionChecked)
+    assert "Too many open files" in str(event.cases)
 
 
 def fail() -> list[Leftover]:

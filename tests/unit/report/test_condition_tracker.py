@@ -33,14 +33,15 @@ def test_each_change_is_logged_once(tracker, lines):
 
 def test_an_ip_family_without_services_degrades_nothing(tracker):
     tracker.set(TAKEOVER, case_of("busy"), Family.V6)
+    tracker.set(ProxyCondition.UNUSED_FAMILY_FAILING, case_of("no IPv6"), Family.V6)
 
-    assert list(tracker.active(ignored={Family.V6})) == []
+    assert [each.reason for each in tracker.active()] == ["UnusedFamilyFailing"]
 
 
 def test_braces_in_an_error_stay_text(tracker):
     tracker.set(TAKEOVER, case_of("table { flags owner; } {family}"), Family.V4)
 
-    assert next(tracker.active(())).details == ("table { flags owner; } {family}",)
+    assert next(tracker.active()).details == ("table { flags owner; } {family}",)
 
 
 def test_many_long_cases_are_cut_but_all_counted(tracker):
@@ -48,7 +49,7 @@ def test_many_long_cases_are_cut_but_all_counted(tracker):
     tracker.set(ProxyCondition.SERVICES_OVERSIZED, cases, Family.V4)
     tracker.set(TAKEOVER, case_of("x" * 5000), Family.V4)
 
-    takeover, oversized = tracker.active(())
+    takeover, oversized = tracker.active()
 
     assert (len(takeover.details[0]), len(oversized.details)) == (500, 100)
     assert oversized.digest == "oversized: a/0, a/1, a/2 and 247 more"

@@ -3,15 +3,20 @@
 The status page needs a browser, so ``tests/extended/report/test_status_page.py`` covers it.
 """
 
+import re
+
 import pytest
 import structlog.testing
 
 from agent.cli.status import as_text
 from agent.diagnostics.verify import Verification, condition_warnings
+from agent.proxy.state.model import FailoverLevel
+from agent.report.conditions import CONDITIONS, FailoverCondition, ProxyCondition
 from agent.report.status.document import AgentState
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.status_report import status_report
-from tests.support.report.conditions import CONDITIONS, provoke
+from tests.support.report.conditions import provoke
+from tests.support.report.reporting_harness import ReportingHarness
 
 every_condition = pytest.mark.parametrize("condition", CONDITIONS, ids=lambda c: c.value.reason)
 
@@ -52,7 +57,7 @@ def test_onenth_status_shows_it(harness, condition):
 
     text = " ".join(" ".join(as_text(harness.status)).split())
 
-    assert f"{active.label} {active.details[0]}" in text
+    assert re.search(f"{active.label}:? {re.escape(active.details[0])}", text)
 
 
 @every_condition
@@ -76,7 +81,8 @@ def test_verify_shows_it(harness, condition):
 
 
 @every_condition
-def test_the_gauge_shows_it(harness, condition):
+def test_the_gauge_shows_it(condition):
+    harness = ReportingHarness({"failover": FailoverLevel.EJECT})
     declared = condition.value
     labels = {"reason": declared.reason, "degrades": str(declared.impact.degrades).lower()}
     before = harness.metric("onenth_condition", **labels)
@@ -84,3 +90,32 @@ def test_the_gauge_shows_it(harness, condition):
     provoke(harness, condition)
 
     assert (before, harness.metric("onenth_condition", **labels)) == (0, 1)
+
+
+def test_the_gauge_has_no_series_about_failover_if_that_is_off(harness):
+    assert harness.metric("onenth_condition", reason="NodesEjected", degrades="true") is None
+
+
+@pytest.mark.parametrize(
+    ("condition", "gauge", "values"),
+    [
+        (ProxyCondition.SERVICES_QUARANTINED, "onenth_quarantined_services", (0, 1)),
+        (ProxyCondition.SERVICES_OVERSIZED, "onenth_oversized_services", (0, 1)),
+        (ProxyCondition.KERNEL_PROBLEM, "onenth_kernel_problems", (0, 1)),
+        (ProxyCondition.PODS_UNRECOGNIZED, "onenth_unreachable_local_services", (0, 1)),
+        (ProxyCondition.RULES_CONTESTED, "onenth_rules_contested", (0, 1)),
+        (ProxyCondition.KUBE_PROXY_RUNNING, "onenth_rules_contested", (0, 1)),
+        (ProxyCondition.FAILOVER_TABLE_LEFT, "onenth_failover_available", (1, 0)),
+        (FailoverCondition.UNAVAILABLE, "onenth_failover_available", (1, 0)),
+    ],
+)
+def test_a_gauge_follows_its_condition_in_one_ip_family(harness, condition, gauge, values):
+    provoke(harness, condition)
+
+    assert tuple(harness.metric(gauge, ip_family=each) for each in ("IPv6", "IPv4")) == values
+
+
+def test_the_takeover_error_follows_its_condition(harness):
+    provoke(harness, ProxyCondition.TAKEOVER_FAILING)
+
+    assert [family.takeover_error for family in harness.status.families] == ["some error", ""]

@@ -14,6 +14,7 @@ from agent.proxy.state.limits import MAX_PORTS
 from agent.proxy.state.services import AddressPolicy
 from agent.proxy.state.store import Store
 from agent.proxy.sync.events import SyncFailed
+from agent.report.conditions import ProxyCondition
 from agent.report.http.http_server import Listener
 from agent.report.service_events import ServiceEvents, count_nodes
 from kubectl_onenth.objects.nodes import ClusterNode
@@ -181,7 +182,9 @@ def test_local_services_are_named_if_pods_are_not_recognized() -> None:
     harness = started(web(**LOCAL), cluster.service("other", "10.96.0.2"))
     status = harness.status
 
-    assert [family.unreachable_from_pods for family in status.families] == [("shop/web",), ()]
+    assert [(each.reason, each.family) for each in status.conditions] == [
+        ("PodsUnrecognized", "IPv4")
+    ]
     assert "affected shop/web: pods are not" in " ".join(" ".join(as_text(status)).split())
     (row,) = status_report([(ClusterNode(name="node"), status)]).nodes
     assert row.notes[0].startswith("shop/web: pods are not recognized")
@@ -193,7 +196,8 @@ def test_local_services_are_named_if_pods_are_not_recognized() -> None:
 def test_only_a_cidr_of_the_services_family_helps(cidr: str, named: tuple[str, ...]) -> None:
     harness = started(web(**LOCAL), cluster_cidrs=(cidr,))
 
-    assert harness.status.families[0].unreachable_from_pods == named
+    details = harness.details(ProxyCondition.PODS_UNRECOGNIZED)
+    assert tuple(text.partition(":")[0] for text in details) == named
 
 
 @pytest.mark.parametrize("change", [upsert(web()), Deleted(Kind.SERVICE, WEB)])
@@ -202,4 +206,4 @@ def test_a_service_that_stops_being_local_is_not_named(change: Event) -> None:
     harness.handle(change)
     harness.later(5.0)
 
-    assert harness.status.families[0].unreachable_from_pods == ()
+    assert harness.details(ProxyCondition.PODS_UNRECOGNIZED) == ()

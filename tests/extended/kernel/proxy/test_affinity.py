@@ -88,7 +88,8 @@ class Node:
 
     def problems(self):
         status = json.loads(self.agent.get("/statusz", 10249).body)
-        return [text for family in status["families"] for text in family["kernelProblems"]]
+        found = (each for each in status["conditions"] if each["reason"] == "KernelProblem")
+        return [text for each in found for text in each["details"]]
 
 
 @pytest.fixture

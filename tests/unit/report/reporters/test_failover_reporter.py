@@ -10,7 +10,7 @@ from agent.addresses import Family
 from agent.proxy.cluster.event_recorder import NodeEvent
 from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import ConnectionsReset, FailoverChecked, NodesProbed
+from agent.proxy.sync.events import ConnectionsReset, NodesProbed
 from agent.report.metrics.catalog import Metrics
 from agent.report.reporters.failover_reporter import FailoverReporter
 from agent.report.reporters.outputs import Outputs
@@ -125,14 +125,6 @@ def test_endpoint_shared_by_several_services_is_counted_once() -> None:
     indexed.put(A, B)
     harness.reporter.destinations_changed(indexed.eject([A]))
     assert (len(harness.status.ejected), harness.metric("ejected_endpoints")) == (2, 1)
-
-
-def test_status_and_metric_show_a_failure_until_it_ends() -> None:
-    harness = Harness()
-    harness.reporter.checked(FailoverChecked(Family.V4, error="no nft"))
-    assert (harness.status.failover_error, harness.metric("available")) == ("no nft", 0)
-    harness.reporter.checked(FailoverChecked(Family.V4))
-    assert (harness.status.failover_error, harness.metric("available")) == ("", 1)
 
 
 def test_log_lines_are_rate_limited_but_metrics_count_everything() -> None:

@@ -4,9 +4,9 @@ from tests.support.fakes.controller_harness import V4
 
 
 def test_another_program_that_keeps_changing_rules_is_reported(harness) -> None:
-    """The ``contested`` flag is set once the nat table is flushed in three sync periods.
+    """The condition holds once the nat table is flushed in three sync periods.
 
-    The flag is cleared after ten audits that find the rules intact.
+    It ends after ten audits that find the rules intact.
     """
     for _ in range(3):
         harness.kernels[V4].flush("nat")
@@ -17,9 +17,11 @@ def test_another_program_that_keeps_changing_rules_is_reported(harness) -> None:
     for _ in range(10):
         harness.later(31)
 
-    assert [entry.contested for entry in during.families] == [True, False]
+    assert [(each.reason, each.family) for each in during.conditions] == [
+        ("RulesContested", "IPv4")
+    ]
     assert during.summary == "Another program keeps changing onenth's rules"
     assert metric == 1
     assert "ProxyConflict" in {notice.reason for notice in harness.notices}
-    assert [entry.contested for entry in harness.status.families] == [False, False]
+    assert harness.status.conditions == ()
     assert harness.metric("onenth_rules_contested", ip_family="IPv4") == 0

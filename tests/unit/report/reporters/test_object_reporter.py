@@ -7,6 +7,7 @@ from agent.proxy.cluster.objects import Kind
 from agent.proxy.cluster.source import Deleted, ObjectRejected
 from agent.proxy.state.services import Problem
 from agent.proxy.sync.events import ListChecked, ObjectChecked, OversizedChanged
+from agent.report.conditions import ProxyCondition
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual, upsert
 
@@ -60,7 +61,9 @@ def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(
     harness.wait()
 
     assert "10.96.0.1" in harness.nat()
-    assert harness.status.families[0].oversized == {"shop/web": reason}
+    assert harness.details(ProxyCondition.SERVICES_OVERSIZED) == (
+        f"shop/web is partially served: {reason}",
+    )
     assert harness.metric("onenth_quarantined_services", ip_family="IPv4") == 0
     assert harness.metric("onenth_oversized_services", ip_family="IPv4") == 1
     assert [notice.reason for notice in harness.notices] == ["ServiceTooLarge"]
@@ -70,7 +73,7 @@ def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(
     harness.handle(upsert(cluster.service()))
     harness.wait()
 
-    assert harness.status.families[0].oversized == {}
+    assert harness.details(ProxyCondition.SERVICES_OVERSIZED) == ()
     assert harness.metric("onenth_oversized_services", ip_family="IPv4") == 0
 
 
@@ -81,11 +84,14 @@ def test_too_many_endpoints_are_no_longer_reported_once_another_slice_is_deleted
     monkeypatch.setattr("agent.proxy.state.limits.MAX_SERVICE_ENDPOINTS", 4)
     (first,) = harness.store.keys(Kind.SLICE)
     harness.handle(upsert(cluster.endpoint_slice("10.64.0.3", name="more")), upsert(dual()))
-    assert harness.status.families[0].oversized
+    assert harness.details(ProxyCondition.SERVICES_OVERSIZED)
 
     harness.handle(Deleted(Kind.SLICE, first))
 
-    assert (harness.status.families[0].oversized, harness.status.invalid_objects) == ({}, ())
+    assert (harness.details(ProxyCondition.SERVICES_OVERSIZED), harness.status.invalid_objects) == (
+        (),
+        (),
+    )
 
 
 def test_a_conflict_is_no_longer_reported_once_the_node_loses_the_contested_ip(

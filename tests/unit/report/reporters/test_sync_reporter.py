@@ -2,6 +2,7 @@
 
 from agent.proxy.cluster.objects import Kind, key_of
 from agent.proxy.cluster.source import Deleted
+from agent.report.conditions import ProxyCondition
 from agent.report.status.document import AgentState
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, V6, dual, upsert
@@ -146,7 +147,6 @@ def test_a_quarantined_service_is_shown_in_status_metric_and_event(
 
     (quarantined,) = harness.status.families[0].quarantined
     assert quarantined.service == "shop/bad"
-    assert quarantined.rejections == 1
     assert harness.status.at < quarantined.retry_at < "2023-11-14T22:16"
     assert harness.status.summary == "The kernel rejected the rules of some Services"
     assert harness.metric("onenth_quarantined_services", ip_family="IPv4") == 1
@@ -154,13 +154,15 @@ def test_a_quarantined_service_is_shown_in_status_metric_and_event(
 
 
 def test_a_service_that_is_rejected_again_is_logged_once(harness: ReportingHarness) -> None:
-    """Later rejections still increase the count in the status."""
+    """Later rejections still move the retry time in the status."""
     harness.kernels[V4].refuse("10.96.0.7")
     harness.handle(upsert(dual("bad", 7)), upsert(cluster.endpoint_slice(service="bad")))
-    for _ in range(20):
+    harness.later(10.0)
+    (first,) = harness.status.families[0].quarantined
+    for _ in range(19):
         harness.later(10.0)
 
-    assert harness.status.families[0].quarantined[0].rejections > 1
+    assert harness.status.families[0].quarantined[0].retry_at > first.retry_at
     assert len(harness.events("Service quarantined, the kernel rejected its rules")) == 1
 
 
@@ -170,7 +172,7 @@ def test_failing_check_degrades_the_status_but_not_the_health(harness: Reporting
         harness.later(30.0)
 
     assert harness.status.summary.startswith("Some rules cannot be checked")
-    assert harness.status.families[0].check_error == "cannot read KUBE-FORWARD"
+    assert harness.details(ProxyCondition.CHECK_FAILING) == ("cannot read KUBE-FORWARD",)
     assert harness.reporter.health.healthz().code == 200
 
 

@@ -1,8 +1,7 @@
 """Test how the agent's status is reduced to a state and a one-line summary."""
 
-from agent.failover.conditions import FailoverCondition
 from agent.proxy.sync.events import NodeChanged
-from agent.report.conditions import ProxyCondition
+from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.status.document import AgentState, FamilyStatus
 from agent.report.status.summary import summarize
 from tests.support.report.conditions import active, provoke
@@ -35,7 +34,7 @@ def test_summary_names_a_missing_node():
 
 
 def test_failing_ip_family_without_services_is_mentioned_but_healthy():
-    failing = FamilyStatus("IPv4", failures=3, pending_seconds=90.0, ignored=True)
+    failing = FamilyStatus("IPv4", failures=3, pending_seconds=90.0)
 
     assert summarize([WORKING, failing], active(ProxyCondition.UNUSED_FAMILY_FAILING)) == (
         AgentState.HEALTHY,

@@ -1,18 +1,17 @@
 """Test which conditions follow from failover's events."""
 
 from agent.addresses import Family
-from agent.failover.conditions import conditions_after
 from agent.proxy.state.ejection import Ejection, NodeState
 from agent.proxy.state.failures import Reason
 from agent.proxy.sync.events import FailoverChecked, FailoverSetsChecked, NodesProbed
+from agent.report.conditions import FailoverCondition
 from tests.support.report.reporting_harness import ReportingHarness
 
 
 def after(*events):
     harness = ReportingHarness()
     for event in events:
-        for condition in conditions_after(event):
-            harness.publish(condition)
+        harness.publish(event)
     return harness
 
 
@@ -44,3 +43,20 @@ def test_a_full_tally_is_named_but_does_not_degrade_the_node():
 
     assert condition.details == ("some failed connections: too many addresses fail with refused",)
     assert not condition.degrades
+
+
+def test_status_and_metric_show_a_failure_until_it_ends():
+    def shown():
+        available = harness.metric("onenth_failover_available", ip_family="IPv4")
+        return harness.details(FailoverCondition.UNAVAILABLE), available
+
+    harness = after(FailoverChecked(Family.V4, error="no nft"))
+    assert shown() == (("no nft",), 0)
+    harness.publish(FailoverChecked(Family.V4))
+    assert shown() == ((), 1)
+
+
+def test_the_gauge_counts_full_sets():
+    harness = after(FailoverSetsChecked(Family.V4, ("a", "b")))
+
+    assert harness.metric("onenth_failover_full_sets", ip_family="IPv4") == 2
