@@ -1,6 +1,5 @@
-"""Helpers to format text for an 80-column terminal, decode it, and group lists."""
+"""Helpers to format text for an 80-column terminal, and group lists."""
 
-import json
 import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,14 +11,6 @@ MAX_PARAGRAPH_CHARS = 4000
 #: A password can contain an unescaped slash. So an ``@`` only counts as part of the path if the URL
 #: starts with a well-formed host and port.
 _USERINFO = re.compile(r"^(?!\s*(?:\w+://)?(?:[\w.-]+|\[.*\])(?::\d+)?/)(\s*\w+://|).*@", re.DOTALL)
-
-
-def decode_file(data: bytes) -> str:
-    """Decode a user's file: UTF-8, or the UTF-16 that Windows PowerShell's ``>`` writes.
-
-    A byte order mark is dropped. Raises UnicodeDecodeError if the file is in another encoding.
-    """
-    return data.decode(json.detect_encoding(data))
 
 
 def pluralize(number: int, one: str, many: str = "") -> str:

@@ -9,7 +9,6 @@ Everything here raises ValueError if a kubeconfig is invalid.
 https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files
 """
 
-import contextlib
 import functools
 import os
 import re
@@ -22,7 +21,6 @@ import yaml
 
 from agent.proxy.cluster.manifest_parser import KubernetesLoader
 from agent.proxy.cluster.yaml_mistakes import typing_hint
-from agent.text import decode_file
 
 #: The fields of a cluster, user or context, without those that are empty.
 Fields = dict[str, Any]
@@ -124,18 +122,13 @@ def _parse(path: Path) -> _File:
 
 
 def _decode(data: bytes) -> Any:
-    text = ""
     try:
-        text = decode_file(data)
-        # Try JSON first, because it may contain tabs that YAML rejects.
-        with contextlib.suppress(msgspec.DecodeError):
-            return msgspec.json.decode(text)
-        return next(yaml.load_all(text, _Loader), None)  # client-go ignores further documents
-    except (UnicodeDecodeError, yaml.YAMLError) as error:
+        return next(yaml.load_all(data, _Loader), None)  # client-go ignores further documents
+    except yaml.YAMLError as error:
         # Don't pass on the message, which can quote a credential.
         mark = getattr(error, "problem_mark", None)
         where = f" on line {mark.line + 1}" if mark else ""
-        raise ValueError(f"it is invalid YAML{where}{typing_hint(text)}") from None
+        raise ValueError(f"it is invalid YAML{where}{typing_hint(data)}") from None
 
 
 def _without_nulls(value: Any) -> Any:

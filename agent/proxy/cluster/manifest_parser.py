@@ -24,7 +24,7 @@ from agent.proxy.cluster.objects import (
 from agent.proxy.cluster.source import SourceError
 from agent.proxy.cluster.unknown_fields import first_unknown_field
 from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
-from agent.text import decode_file, truncate
+from agent.text import truncate
 
 _API_VERSIONS = {
     "Service": "v1",
@@ -93,16 +93,16 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     Raises:
         ManifestError: The content is neither YAML nor JSON, or has a duplicate key.
     """
-    text = ""
     try:
-        text = decode_file(data)
-        return [obj for document in _documents(text) for obj in _objects(path, document)]
+        return [obj for document in _documents(data) for obj in _objects(path, document)]
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"line {mark.line + 1}: " if mark else ""
         raise ManifestError(
-            f"{where}{error.problem or error.context}{typing_hint(text)}"
+            f"{where}{error.problem or error.context}{typing_hint(data)}"
         ) from error
+    except yaml.reader.ReaderError as error:
+        raise ManifestError(f"{error.reason}{typing_hint(data)}") from error
     except RecursionError as error:
         raise ManifestError("nested too deeply") from error
     except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError) as error:
@@ -110,15 +110,15 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
         raise ManifestError(" ".join(str(error).split())) from error
 
 
-def _documents(text: str) -> Iterable[object]:
-    if text.lstrip()[:1] in {"{", "["}:
-        with contextlib.suppress(json.JSONDecodeError):  # it may be flow-style YAML instead
-            return decode_json(lambda raw: list(_json_documents(raw)), text.encode())
-    return (value for value in yaml.load_all(text, _ManifestLoader) if value is not None)
+def _documents(data: bytes) -> Iterable[object]:
+    """Try JSON first. YAML includes it, but its parser takes thirty times as long."""
+    with contextlib.suppress(json.JSONDecodeError, UnicodeDecodeError):
+        return decode_json(lambda raw: list(_json_documents(raw)), data)
+    return (value for value in yaml.load_all(data, _ManifestLoader) if value is not None)
 
 
 def _json_documents(data: bytes) -> Iterator[object]:
-    text = data.decode()
+    text = data.decode("utf-8-sig")
     decoder = json.JSONDecoder(object_pairs_hook=_json_object)
     position = 0
     while position < len(text):
@@ -126,7 +126,8 @@ def _json_documents(data: bytes) -> Iterator[object]:
             position += 1
         else:
             value, position = decoder.raw_decode(text, position)
-            yield value
+            if value is not None:
+                yield value
 
 
 def _json_object(pairs: list[tuple[str, object]]) -> dict[str, object]:

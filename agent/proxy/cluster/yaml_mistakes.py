@@ -11,6 +11,7 @@ _TYPING_MISTAKES = {
     r"[^#]*\u00a0": "has a no-break space; replace it with an ordinary one",
     r"```": "is a Markdown code fence; remove it",
     r"\s*//": "is a comment, which must start with #",
+    r".*\\u[dD][89abAB]": "has an escaped surrogate pair; write the character itself",
 }
 
 
@@ -36,11 +37,15 @@ class UniqueKeyLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: i
         super().flatten_mapping(node)
 
 
-def typing_hint(text: str) -> str:
+def typing_hint(data: bytes) -> str:
     """Describe a mistake that is invisible in an editor or that YAML's errors obscure, if any.
 
-    The result is a suffix for an error message. It never quotes ``text``, which may be secret.
+    The result is a suffix for an error message. It never quotes ``data``, which may be secret.
     """
+    try:
+        text = yaml.reader.Reader(data).buffer.removeprefix("\ufeff")
+    except yaml.reader.ReaderError:
+        return " (the file has control characters or another encoding; save it as UTF-8 text)"
     if text.lstrip().startswith(("{", "[")):
         text = text.expandtabs()  # JSON may be indented with tabs
     for number, line in enumerate(text.split("\n"), start=1):

@@ -16,7 +16,6 @@ from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.proxy.config.click_options import SETTINGS, suggestion
 from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
-from agent.text import decode_file
 
 #: The (apiVersion, kind) of each supported format.
 ONENTH = ("onenth.dev/v1alpha1", "OnenthConfiguration")
@@ -62,8 +61,8 @@ class _StringLoader(UniqueKeyLoader):
         None: yaml.SafeLoader.construct_scalar
     }
 
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
+    def __init__(self, data: bytes) -> None:
+        super().__init__(data)
         self.skipped: list[str] = []
 
     def on_duplicate(self, key: yaml.Node) -> None:
@@ -93,14 +92,14 @@ def read_file(file: Path) -> FileContent:
     Raises:
         click.UsageError: The file is unreadable or invalid.
     """
-    text = ""
+    data = b""
     try:
-        text = decode_file(file.read_bytes())
-        content, skipped = _first_document(text)
+        data = file.read_bytes()
+        content, skipped = _first_document(data)
         kube_proxy = _is_kube_proxy(content)
         values = dict(_flatten(content, ""))
     except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
-        reason = str(error).replace(' in "<unicode string>",', " at") + typing_hint(text)
+        reason = str(error).replace(' in "<byte string>",', " at") + typing_hint(data)
         raise click.UsageError(f"cannot read configuration file {file}: {reason}") from error
 
     if kube_proxy:
@@ -109,17 +108,17 @@ def read_file(file: Path) -> FileContent:
     if skipped:
         raise click.UsageError(f"invalid configuration file {file}: remove {skipped[0]}")
     if unknown := [key + suggestion(key, SETTINGS) for key in values if key not in SETTINGS]:
-        keys = ", ".join(unknown) + typing_hint(text)
+        keys = ", ".join(unknown) + typing_hint(data)
         raise click.UsageError(f"unknown keys in configuration file {file}: {keys}")
     return FileContent(values, [])
 
 
-def _first_document(text: str) -> tuple[Any, list[str]]:
+def _first_document(data: bytes) -> tuple[Any, list[str]]:
     """Return the first YAML or JSON document, and descriptions of any input that was ignored.
 
     Empty documents, such as the one after a final ``---``, don't count.
     """
-    loader = _StringLoader(text)
+    loader = _StringLoader(data)
     content = _next_document(loader)
     skipped = list(loader.skipped)
     try:

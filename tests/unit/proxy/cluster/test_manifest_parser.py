@@ -145,7 +145,7 @@ def test_aliases_in_unused_fields_are_not_expanded() -> None:
     [
         (b"a: 1\nb: [1\n---\n", "line 3: "),
         (b"a: 1\nb: !python/object:os.system x\n", "line 2: "),
-        (b"a: 1\nb: \xff\n", "utf-8"),
+        (b"a: 1\nb: \xff\n", "save it as UTF-8"),
         (b"a: 1\nb: \x00\n", "control characters"),
         (b"a: 1\n? [1]\n: 2\n", "line 2: "),
         (b'{"a": 1,\n"b": 2,\n"c" 3}\n', "line 3: "),

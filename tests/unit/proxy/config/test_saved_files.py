@@ -100,8 +100,27 @@ def test_a_file_that_stays_empty_resets_the_settings(
     assert poll(20) == ["mode"]
 
 
-@pytest.mark.parametrize("mark", ["", "\ufeff"], ids=["without BOM", "with BOM"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_each_unicode_encoding_is_read(file: Path, encoding: str, mark: str) -> None:
-    file.write_text(mark + SETTING, encoding)
+def test_each_unicode_encoding_is_read(file: Path, encoding: str) -> None:
+    file.write_text("\ufeff" + SETTING, encoding)
     assert load(f"--config={file}").changed() == {"mode": "nftables"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-32", "cp1252"])
+def test_an_encoding_that_yaml_cannot_tell_is_named_as_the_cause(file: Path, encoding: str) -> None:
+    file.write_text(f"# caf\u00e9\n{SETTING}", encoding)
+    with pytest.raises(click.UsageError, match="save it as UTF-8"):
+        load(f"--config={file}")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_tab_is_named_in_a_file_with_a_byte_order_mark(file: Path, encoding: str) -> None:
+    file.write_text("iptables:\n\tsyncPeriod: 5s\n", encoding)
+    with pytest.raises(click.UsageError, match="line 2 is indented with a tab"):
+        load(f"--config={file}")
+
+
+def test_an_escaped_surrogate_pair_is_named(file: Path) -> None:
+    file.write_text(r'{"hostnameOverride": "\ud83d\ude00"}', "utf-8")
+    with pytest.raises(click.UsageError, match="line 1 has an escaped surrogate pair"):
+        load(f"--config={file}")
