@@ -25,7 +25,7 @@ from agent.proxy.cluster.yaml_mistakes import typing_hint
 #: The fields of a cluster, user or context, without those that are empty.
 Fields = dict[str, Any]
 
-NOT_A_KUBECONFIG = "it is not a kubeconfig"
+NOT_A_KUBECONFIG = "its kind is not Config, so it is not a kubeconfig"
 _read_once = functools.cache(Path.read_bytes)
 _PATH_FIELDS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 #: Booleans in Go's YAML parser, but not in PyYAML.
