@@ -11,6 +11,7 @@ import pytest
 from agent import __version__
 from agent.build import build_version, commit
 from agent.cli.main import COMMANDS
+from agent.diagnostics.plugin_format import format_digest
 from agent.failover.table.reader import read_template
 from e2e.framework.docker import IMAGE, PYTHON_BASE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
@@ -107,6 +108,10 @@ def test_image_labels_have_version_revision_license_and_base(docker: Docker) -> 
 
 def test_image_knows_its_commit(docker: Docker) -> None:
     assert run_in_image(docker, "onenth", "--version").split()[-1] == build_version()
+
+
+def test_image_has_the_format_of_the_checkouts_plugin(docker: Docker) -> None:
+    assert json.loads(run_in_image(docker, "onenth", "identify"))["format"] == format_digest()
 
 
 def test_image_leaves_out_the_plugins_extra(docker: Docker) -> None:

@@ -2,7 +2,7 @@
 
 Each runs an ``onenth`` command in the agent pods and merges the results. Nodes that can't be
 queried are listed in the report. InspectionError is raised instead if every node fails and at least
-one failure is due to missing permissions or a version mismatch.
+one failure is due to missing permissions or another format.
 """
 
 import contextlib
@@ -71,7 +71,8 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
     clients = ClientNames(
         lambda node: agent_runner.client.pods("", field_selector=f"spec.nodeName={node}")
     )
-    return status_report([(node, responses[node.name]) for node in nodes], clients)
+    versions = {node.name: each.version for node in nodes if (each := agent_runner.identity(node))}
+    return status_report([(node, responses[node.name]) for node in nodes], clients, versions)
 
 
 def count_connections(
@@ -131,7 +132,7 @@ def require_access(responses: Iterable[object]) -> None:
     """Raise InspectionError if the plugin has no access to the agents at all.
 
     That is the case if no node returned a result, and at least one failed because of missing
-    permissions or a version mismatch.
+    permissions or another format.
     """
     all_responses = list(responses)
     missing = [response for response in all_responses if isinstance(response, NoResponse)]

@@ -106,7 +106,7 @@ def version_option[C: Callable[..., Any]](program: str) -> Callable[[C], C]:
 
 
 def print_version(program: str) -> None:
-    """Print the line by which a kubectl plugin of any version recognizes another build."""
+    """Print the line by which kubectl plugins up to 0.2.0 recognize another build."""
     click.echo(f"{program}, version {build_version()}")
 
 

@@ -30,7 +30,8 @@ from agent.cli.common import (
 )
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
-from agent.diagnostics.top.meter import ConnectionMeter, Reading
+from agent.diagnostics.top.meter import ConnectionMeter
+from agent.diagnostics.top.reading import Reading
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config

@@ -19,7 +19,8 @@ from agent.cli.common import (
     print_result,
 )
 from agent.diagnostics.firewalls import add_probes
-from agent.diagnostics.verify import FamilySummary, Verification, verify_node
+from agent.diagnostics.verify import verify_node
+from agent.diagnostics.verify_report import FamilySummary, Verification
 from agent.errors import InspectionError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.loader import LoadedConfig, settings_options

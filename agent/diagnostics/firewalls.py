@@ -15,7 +15,7 @@ from agent.diagnostics.probe.model import Origin, Outcome, Path, Source, Suspect
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import Destination
-from agent.diagnostics.verify import Verification
+from agent.diagnostics.verify_report import Verification
 from agent.linux.pyroute2_query import query
 from agent.linux.route_table import list_routes
 from agent.linux.routes import source_ip_for

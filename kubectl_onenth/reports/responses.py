@@ -11,10 +11,12 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from agent.build import build_version
+from agent.diagnostics.plugin_format import Identity
 from agent.text import truncate
 from kubectl_onenth.objects.nodes import ClusterNode
 
 _MAX_COUNT = 2**64
+_MAX_VERSION_CHARS = 64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
 _VERSION = re.compile(r"onenth, version (\S{1,40})\s*")
 
@@ -145,18 +147,25 @@ def check_agent(node: ClusterNode, namespace: str) -> NoResponse | None:
     return None
 
 
-def parse_version(output: CommandOutput | NoResponse) -> str:
-    """Extract the version from the output of ``onenth --version``, or return "" on failure."""
-    text = "" if isinstance(output, NoResponse) else output.stdout.decode(errors="replace")
-    match = _VERSION.fullmatch(text)
-    return match[1] if match else ""
+def parse_identity(output: CommandOutput | NoResponse) -> Identity | None:
+    """Parse the output of ``onenth identify`` or ``onenth --version``. Return None on failure."""
+    if isinstance(output, NoResponse):
+        return None
+    if match := _VERSION.fullmatch(output.stdout.decode(errors="replace")):
+        return Identity(match[1])
+    try:
+        identity = decode_json(output, Identity)
+    except InvalidResponseError:
+        return None
+    version = truncate(identity.version, _MAX_VERSION_CHARS)
+    return Identity(version, identity.format) if version else None
 
 
-def version_mismatch(version: str) -> NoResponse:
-    """Describe an agent whose output is unusable because its version differs from the plugin's."""
+def format_mismatch(version: str) -> NoResponse:
+    """Describe an agent whose output is unusable because its format differs from the plugin's."""
     return NoResponse(
         NoResponseCause.OTHER_VERSION,
-        f"agent version {version} does not match plugin version {build_version()}",
+        f"agent version {version} uses another format than plugin version {build_version()}",
         f"Install version {version} of the plugin, from the release or commit that the agents were"
         " built from, or upgrade the agents. During an upgrade, wait for the rollout to finish.",
         version=version,
@@ -165,7 +174,7 @@ def version_mismatch(version: str) -> NoResponse:
 
 def unknown_version() -> NoResponse:
     """Describe an agent whose output is unusable because it didn't report its version."""
-    remedy = "Check that 'onenth --version' works in the agent's pod."
+    remedy = "Check that 'onenth identify' works in the agent's pod."
     return NoResponse(NoResponseCause.ERROR, "cannot determine the agent's version", remedy)
 
 

@@ -1,11 +1,10 @@
 """Build the report for ``kubectl onenth status``: a table of each node agent's health."""
 
 import datetime as dt
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from agent.build import build_version
 from agent.report.status.document import (
     UNANSWERED_ADVICE,
     AgentState,
@@ -101,10 +100,12 @@ class StatusReport(ClusterReport, frozen=True):
 
 
 def status_report(
-    responses: Sequence[tuple[ClusterNode, Status | NoResponse]], clients: ClientNames | None = None
+    responses: Sequence[tuple[ClusterNode, Status | NoResponse]],
+    clients: ClientNames | None = None,
+    versions: Mapping[str, str] | None = None,
 ) -> StatusReport:
-    """Build the report from each node's response, listing healthy nodes last."""
-    rows = [_node_row(node, response) for node, response in responses]
+    """Build the report from each node's response and agent version, listing healthy nodes last."""
+    rows = [_node_row(node, response, versions or {}) for node, response in responses]
     rows.sort(key=lambda row: row.health == HEALTHY)
     by_name = [(node.name, response) for node, response in responses]
     healthy = [row.node for row in rows if row.health == HEALTHY]
@@ -142,14 +143,16 @@ def _ejection_verdict(statuses: Iterable[Status]) -> str:
     return f"ejected as unreachable: {abbreviate_list(names)}" if names else ""
 
 
-def _node_row(node: ClusterNode, response: Status | NoResponse) -> NodeRow:
+def _node_row(
+    node: ClusterNode, response: Status | NoResponse, versions: Mapping[str, str]
+) -> NodeRow:
     pod = node.agent.name if node.agent else ""
     if isinstance(response, NoResponse):
         return NodeRow(
             node=node.name, health=response.cause.value, version=response.version, pod=pod
         )
 
-    row = NodeRow(node=node.name, health=HEALTHY, version=build_version(), pod=pod)
+    row = NodeRow(node=node.name, health=HEALTHY, version=versions.get(node.name, ""), pod=pod)
     row = _with_status(row, response)
 
     if node.agent and not node.agent.is_ready:

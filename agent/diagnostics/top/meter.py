@@ -16,8 +16,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-import msgspec
-
 from agent.addresses import Family, SocketAddress
 from agent.diagnostics.readers.reader import RuleReader
 from agent.diagnostics.top.failover import (
@@ -26,10 +24,10 @@ from agent.diagnostics.top.failover import (
     refusing_endpoints,
     retryable_connections,
 )
+from agent.diagnostics.top.reading import Reading
 from agent.diagnostics.top.statistics import Counts, Row, build_row
 from agent.linux import conntrack, sysctl
 from agent.linux.conntrack import ConntrackEntry
-from agent.report.status.document import FailingService
 from agent.text import group_by
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
@@ -41,22 +39,6 @@ _REPLY_WAIT_SECONDS = 0.2
 _RECENT_SECONDS = 10
 _UDP_TIMEOUT_SYSCTL = "net/netfilter/nf_conntrack_udp_timeout"
 _CLOSED_STATES = {"time_wait", "close"}
-
-
-class Reading(msgspec.Struct, frozen=True):
-    """A snapshot of the connection statistics of all Service ports.
-
-    Attributes:
-        seconds: The time since the previous reading, or 0 for the first.
-        rows: The statistics for each Service port.
-        hidden: The number of Service ports that were left out, counted in each IP family.
-        failing_services: The Service ports at which connections failed in the last minute.
-    """
-
-    seconds: float
-    rows: list[Row]
-    hidden: int = 0
-    failing_services: tuple[FailingService, ...] = ()
 
 
 class ConnectionMeter:

@@ -111,29 +111,34 @@ def test_cluster_without_agents_is_an_error_with_a_suggested_fix(cluster: ExecCl
     )
 
 
-def test_agent_version_mismatch_is_an_error_with_a_suggested_fix(cluster: ExecCluster) -> None:
-    """Output from an agent of a different version is discarded, even if it would parse."""
+def test_agent_of_another_format_is_an_error_with_a_suggested_fix(cluster: ExecCluster) -> None:
+    """Output from an agent of a different format is discarded, even if it would parse."""
     cluster.reset(healthy_nodes(2, version="9.9.9"))
 
     assert error_of(cluster, "verify").startswith(
-        f"Error: cannot query the agents: agent version 9.9.9 does not match plugin version"
-        f" {build_version()}."
-        " Install version 9.9.9 of the plugin"
+        f"Error: cannot query the agents: agent version 9.9.9 uses another format than plugin"
+        f" version {build_version()}. Install version 9.9.9 of the plugin"
     )
 
 
 @pytest.mark.parametrize("command", ["status", "verify", "explain svc/web", "top --once"])
-def test_an_agent_from_another_commit_of_the_same_version_is_an_error(
+def test_an_agent_of_the_same_build_but_another_format_is_an_error(
     cluster: ExecCluster, command: str
 ) -> None:
-    version = f"{__version__}+0a1b2c3d4e5f"
-    cluster.reset([FakeNode("other", printing({}), version=version)], *web_objects())
+    cluster.reset([FakeNode("other", printing({}), format="other")], *web_objects())
 
-    assert f"agent version {version} does not match" in error_of(cluster, *command.split())
+    assert "uses another format" in error_of(cluster, *command.split())
 
 
-def test_one_agent_of_another_build_keeps_the_check_from_passing(cluster: ExecCluster) -> None:
-    other = FakeNode("other", with_rules(), version=f"{__version__}+0a1b2c3d4e5f")
+def test_agents_of_other_builds_with_the_same_format_are_checked(cluster: ExecCluster) -> None:
+    other = FakeNode("other", with_rules(), version=f"{__version__}+unknown.0a1b2c3d")
+    cluster.reset([*healthy_nodes(2), other], *web_objects())
+
+    assert kubectl_onenth(cluster, "explain", "svc/web").exit_code == 0
+
+
+def test_one_agent_of_another_format_keeps_the_check_from_passing(cluster: ExecCluster) -> None:
+    other = FakeNode("other", with_rules(), version="9.9.9")
     cluster.reset([*healthy_nodes(2), other], *web_objects())
 
     assert kubectl_onenth(cluster, "explain", "svc/web").exit_code == 2
@@ -146,29 +151,30 @@ def test_agent_that_does_not_report_its_version_goes_unchecked(cluster: ExecClus
 
 
 def test_version_is_queried_once_per_image(cluster: ExecCluster) -> None:
-    """Four nodes run two different images, so the plugin runs ``--version`` only twice.
+    """Four nodes run two different images, so the plugin runs ``identify`` only twice.
 
-    Node ``new`` goes unchecked because its version differs from the plugin's.
+    Node ``new`` goes unchecked because its format differs from the plugin's.
     """
     cluster.reset(
-        [*healthy_nodes(3), FakeNode("new", with_rules(), version="9.9.9")], *web_objects()
+        [*healthy_nodes(3), FakeNode("new", with_rules(), version="9.9.9")],
+        *web_objects(),
     )
 
     assert list(unchecked_nodes(cluster)) == ["new"]
-    assert [argv for _, argv in cluster.commands].count(["--version"]) == 2
+    assert [argv for _, argv in cluster.commands].count(["identify"]) == 2
 
 
 @pytest.mark.parametrize("liar", [0, 1])
-def test_one_node_reporting_a_wrong_version_does_not_exclude_the_others(
+def test_one_node_reporting_a_wrong_format_does_not_exclude_the_others(
     cluster: ExecCluster, liar: int
 ) -> None:
-    """The plugin normally asks only one node per container image for the agent's version.
+    """The plugin normally asks only one node per container image for the agent's format.
 
-    If that version differs from the plugin's, a second node must confirm it. Otherwise, one lying
+    If that format differs from the plugin's, a second node must confirm it. Otherwise, one lying
     node would get the other nodes' output discarded.
     """
     nodes = healthy_nodes(2, image="onenth")
-    nodes[liar].version = "9.9.9"
+    nodes[liar].format = "other"
     cluster.reset(nodes, *web_objects())
 
     assert kubectl_onenth(cluster, "explain", "svc/web").exit_code == 0

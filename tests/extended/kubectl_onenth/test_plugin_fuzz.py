@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.addresses import Family
+from agent.diagnostics.plugin_format import Identity, format_digest
 from agent.diagnostics.top.statistics import EndpointRow
 from agent.report.checks.findings import Finding, FindingKind, missing_route
 from kubectl_onenth.api import agent_runner
@@ -147,8 +148,8 @@ def test_no_response_from_a_node_crashes_a_command(
     responses: list[CommandOutput] = []
 
     def run(_: PodExec, pod: str, argv: Sequence[str], **_limits: float) -> CommandOutput:
-        if argv[1] == "--version":
-            return CommandOutput(0)
+        if argv[1] == "identify":
+            return CommandOutput(0, msgspec.json.encode(Identity("1.0.0", format_digest())))
         if pod != "onenth-node-1" or not responses:
             response = valid_response(argv[1:])
             responses.extend([response] if pod == "onenth-node-1" else [])

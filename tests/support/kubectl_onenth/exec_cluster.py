@@ -16,10 +16,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Self
 
+import msgspec
 import yaml
 from aiohttp import web
 
+from agent import __version__
 from agent.build import build_version
+from agent.diagnostics.plugin_format import Identity, format_digest
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes import certificates
@@ -47,10 +50,13 @@ class FakeNode:
 
     Attributes:
         run: Returns the output for an ``onenth`` command's arguments. The server answers
-            ``--version`` itself. Set ``run`` to None for a node without an agent pod.
+            ``identify`` itself. Set ``run`` to None for a node without an agent pod.
+        format: The digest of the agent's format. Defaults to the plugin's for builds of the same
+            release, and to another one otherwise.
+        identify: Answers ``identify`` and ``--version`` instead of ``version`` and ``format``.
         image: The agent's container image. Defaults to ``onenth:<version>``.
         state: ``running``, or the container's waiting reason, such as ``CrashLoopBackOff``.
-        delay: How long each command takes, in seconds. Capped at one second for ``--version``.
+        delay: How long each command takes, in seconds. Capped at one second for ``identify``.
         fault: How an exec fails, if at all. ``handshake`` hangs before the WebSocket handshake,
             ``output`` hangs after it, ``cut`` omits the exit status, and ``frame`` sends the
             header of a 1 TiB WebSocket frame.
@@ -66,6 +72,8 @@ class FakeNode:
     external_ip: str = ""
     labels: dict[str, str] = dataclasses.field(default_factory=dict)
     version: str = dataclasses.field(default_factory=build_version)
+    format: str = ""
+    identify: RunCommand | None = None
     image: str = ""
     args: Sequence[str] = ("run",)
     state: str = "running"
@@ -300,10 +308,14 @@ class ExecCluster:
     async def _run(self, request: web.Request, node: FakeNode, argv: list[str]) -> CommandOutput:
         self._running.add(id(request))
         self.peak_concurrency = max(self.peak_concurrency, len(self._running))
-        await asyncio.sleep(min(node.delay, 1) if argv == ["--version"] else node.delay)
+        await asyncio.sleep(min(node.delay, 1) if argv == ["identify"] else node.delay)
         self._running.discard(id(request))
-        if argv == ["--version"]:
-            return CommandOutput(0, f"onenth, version {node.version}\n".encode())
+        if node.identify and argv in (["identify"], ["--version"]):
+            return await asyncio.to_thread(node.identify, argv)
+        if argv == ["identify"]:
+            default = format_digest() if node.version.startswith(__version__) else "other"
+            identity = Identity(node.version, node.format or default)
+            return CommandOutput(0, msgspec.json.encode(identity))
         assert node.run is not None
         return await asyncio.to_thread(node.run, argv) if node.in_thread else node.run(argv)
 
