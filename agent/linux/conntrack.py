@@ -24,13 +24,19 @@ import os
 import re
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain
 
 import msgspec
 
-from agent.addresses import PROTOCOL_NUMBERS, Family, SocketAddress, canonical_addresses
-from agent.errors import NetlinkError, UnsupportedError, error_from_errno
+from agent.addresses import (
+    PROTOCOL_NAMES,
+    PROTOCOL_NUMBERS,
+    Family,
+    SocketAddress,
+    canonical_addresses,
+)
+from agent.errors import NetlinkError, UnsupportedError
 from agent.linux.netlink import (
     ATTRIBUTES_OFFSET,
     FAMILIES,
@@ -38,6 +44,7 @@ from agent.linux.netlink import (
     NetlinkSocket,
     attribute,
     messages,
+    raise_unless_missing,
     value,
     values,
 )
@@ -86,8 +93,6 @@ _DATA_UNACKNOWLEDGED = 0x10
 #: IP_CT_TCP_FLAG_BE_LIBERAL. The kernel sets it on connections that it offloads to a flowtable or
 #: picks up midstream. The ``nf_conntrack_tcp_be_liberal`` sysctl doesn't affect it.
 _BE_LIBERAL = 0x08
-#: The responses to a batch of lookups must all fit in the socket's receive buffer.
-_MAX_LOOKUPS_PER_BATCH = 32
 
 # Status bits (linux/netfilter/nf_conntrack_common.h).
 _SEEN_REPLY = 0x2
@@ -122,7 +127,6 @@ _STATES = {
     )
     for protocol, (kind, established) in _PROTOINFO_AND_ESTABLISHED.items()
 }
-_PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 
 Address = tuple[str, int]
 #: ``(client IP, client port, destination IP, destination port)``
@@ -168,19 +172,47 @@ class ConntrackEntry(msgspec.Struct, frozen=True, gc=False):
     message: bytes
 
 
-def connections(family: Family, protocol: str = "", body: bytes = b"") -> Iterator[ConntrackEntry]:
+def connections(
+    family: Family,
+    protocol: str = "",
+    *,
+    dnat: bool | None = None,
+    replied: bool | None = None,
+    destinations: Collection[SocketAddress] | None = None,
+) -> Iterator[ConntrackEntry]:
     """Stream the conntrack entries of an IP family.
 
-    ``protocol`` is ``tcp``, ``udp`` or ``sctp``, or empty for all three. ``body`` holds encoded
-    netlink attributes that filter the dump in the kernel. Older kernels ignore such filters, so
-    callers must also check the entries themselves.
+    The kernel filters the dump. Older kernels ignore such filters, so each entry is checked again.
+
+    Args:
+        family: The IP family to dump.
+        protocol: ``tcp``, ``udp`` or ``sctp``, or empty for all three.
+        dnat: Whether the entries were DNATed, or None for both kinds.
+        replied: Whether they have seen a reply (even if since closed), or None for both kinds.
+        destinations: Limits them instead of ``protocol``. An empty IP stands for any.
 
     Raises:
         UnsupportedError: The kernel was built without CONFIG_NF_CT_NETLINK.
     """
-    if protocol:
-        body += _tuple_filter(protocol)
-    return _dump(family, protocol, body)
+    body = _status_filter({_DST_NAT: dnat, _SEEN_REPLY: replied})
+    if destinations is None:
+        entries = _dump(family, protocol, body + (_tuple_filter(protocol) if protocol else b""))
+    else:
+        entries = chain.from_iterable(
+            _matching(family, name, _without_overlaps(group), status_filter=body)
+            for name, group in group_by(destinations, lambda each: each[0]).items()
+        )
+
+    start = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
+    for entry in entries:
+        if dnat is not None and dnat != (entry.destination != entry.endpoint):
+            continue
+        if replied is not None:
+            # Searching for the header is several times faster than walking the attributes.
+            status = entry.message.find(_STATUS_HEADER, start) + 4
+            if replied != bool(entry.message[status + 3] & _SEEN_REPLY):
+                continue
+        yield entry
 
 
 def udp_flows(
@@ -266,10 +298,14 @@ def parse(family: Family, message: bytes) -> ConntrackEntry | None:
     orig_header, dest_ip, protocol, dest_port, reply_header, endpoint_ip, endpoint_port = (
         fields.unpack_from(message, ATTRIBUTES_OFFSET)
     )
-    if orig_header != expected_orig or reply_header != expected_reply or protocol not in _PROTOCOLS:
+    if (
+        orig_header != expected_orig
+        or reply_header != expected_reply
+        or protocol not in PROTOCOL_NAMES
+    ):
         return None
     return ConntrackEntry(
-        _PROTOCOLS[protocol],
+        PROTOCOL_NAMES[protocol],
         _decode_address(dest_ip, dest_port),
         _decode_address(endpoint_ip, endpoint_port),
         message,
@@ -286,39 +322,20 @@ def _decode_address(packed: bytes, port: bytes) -> Address:
 def answered_dnat(
     family: Family, destinations: Collection[SocketAddress] | None = None
 ) -> Iterator[tuple[ConntrackEntry, str, int]]:
-    """Stream the ``dnat_entries`` that have seen a reply, as ``(entry, state, seconds left)``.
+    """Stream the DNAT entries that have seen a reply, as ``(entry, state, seconds left)``.
 
     The state is as in ``tcp_state``. For UDP it is ``established``, and for SCTP that or "".
     Searching for these fields' headers is several times faster than walking the attributes.
     """
     start = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
-    for entry in _dump_dnat(family, "", destinations, replied=True):
+    for entry in connections(family, dnat=True, replied=True, destinations=destinations):
         message = entry.message
-        status = message.find(_STATUS_HEADER, start) + 4
-        if message[status + 3] & _SEEN_REPLY and entry.destination != entry.endpoint:
-            state = "established"  # an offloaded connection may lack a state and a timeout
-            header, names = _STATES.get(entry.protocol, (b"", {}))
-            if header and (at := message.find(header, status)) >= 0:
-                state = names.get(message[at + len(header)], "")
-            at = message.find(_TIMEOUT_HEADER, status)
-            yield entry, state, int.from_bytes(message[at + 4 : at + 8], "big") if at >= 0 else 0
-
-
-def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
-    """Stream the entries that weren't DNATed and haven't seen a reply."""
-    for connection in connections(family, body=_status_filter(0, mask=_DST_NAT | _SEEN_REPLY)):
-        if connection.destination == connection.endpoint and not _has_seen_reply(
-            connection.message
-        ):
-            yield connection
-
-
-def answered_udp_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
-    """Stream the UDP flows that weren't DNATed and have seen a reply."""
-    body = _status_filter(_SEEN_REPLY, mask=_DST_NAT | _SEEN_REPLY)
-    for flow in connections(family, "udp", body):
-        if flow.destination == flow.endpoint and _has_seen_reply(flow.message):
-            yield flow
+        state = "established"  # an offloaded connection may lack a state and a timeout
+        header, names = _STATES.get(entry.protocol, (b"", {}))
+        if header and (at := message.find(header, start)) >= 0:
+            state = names.get(message[at + len(header)], "")
+        at = message.find(_TIMEOUT_HEADER, start)
+        yield entry, state, int.from_bytes(message[at + 4 : at + 8], "big") if at >= 0 else 0
 
 
 def is_unanswered_without_snat(entry: ConntrackEntry) -> bool:
@@ -331,46 +348,10 @@ def identity(family: Family, entry: ConntrackEntry) -> bytes:
     return entry.message[ATTRIBUTES_OFFSET : ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size]
 
 
-def dnat_entries(
-    family: Family,
-    protocol: str = "",
-    *,
-    replied: bool,
-    destinations: Collection[SocketAddress] | None = None,
-) -> Iterator[ConntrackEntry]:
-    """Stream the DNAT entries that have seen a reply (even if since closed), or that haven't.
-
-    ``destinations``, in which an empty IP stands for any, can limit them instead of ``protocol``.
-    """
-    for entry in _dump_dnat(family, protocol, destinations, replied=replied):
-        if entry.destination != entry.endpoint and _has_seen_reply(entry.message) == replied:
-            yield entry
-
-
-def _dump_dnat(
-    family: Family, protocol: str, destinations: Collection[SocketAddress] | None, *, replied: bool
-) -> Iterator[ConntrackEntry]:
-    mask = _DST_NAT | _SEEN_REPLY
-    body = _status_filter(mask if replied else _DST_NAT, mask=mask)
-    if destinations is None:
-        return connections(family, protocol, body)
-    return chain.from_iterable(
-        _matching(family, name, _without_overlaps(group), status_filter=body)
-        for name, group in group_by(destinations, lambda each: each[0]).items()
-    )
-
-
 def _without_overlaps(destinations: Collection[SocketAddress]) -> set[Address]:
     """Leave out the IPs whose port is also wanted on any IP, so that no entry matches twice."""
     on_any_ip = {port for _, ip, port in destinations if not ip}
     return {("" if port in on_any_ip else ip, port) for _, ip, port in destinations}
-
-
-def tcp_dnat(family: Family) -> Iterator[ConntrackEntry]:
-    """Stream the TCP DNAT entries, whatever their state."""
-    for entry in connections(family, "tcp", _status_filter(_DST_NAT, mask=_DST_NAT)):
-        if entry.destination != entry.endpoint:
-            yield entry
 
 
 def unacknowledged(
@@ -381,15 +362,14 @@ def unacknowledged(
     Only the default conntrack zone is searched. Connections that have ever been in a flowtable are
     skipped, because their ACKs may have bypassed conntrack.
     """
-    for first in range(0, len(keys), _MAX_LOOKUPS_PER_BATCH):
-        batch = keys[first : first + _MAX_LOOKUPS_PER_BATCH]
-        for entry in _get(family, [_original_tcp_tuple(family, key) for key in batch]):
-            key = *client_of(family, entry), *entry.destination
-            flags = _protocol_info(entry).get(_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")[0]
-            is_unacknowledged = flags & _DATA_UNACKNOWLEDGED and not flags & _BE_LIBERAL
-            # A lookup can also match another connection's reply tuple.
-            if is_unacknowledged and key in batch:
-                yield key, entry
+    wanted = set(keys)
+    for entry in _get(family, [_original_tcp_tuple(family, key) for key in keys]):
+        key = *client_of(family, entry), *entry.destination
+        flags = _protocol_info(entry).get(_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")[0]
+        is_unacknowledged = flags & _DATA_UNACKNOWLEDGED and not flags & _BE_LIBERAL
+        # A lookup can also match another connection's reply tuple.
+        if is_unacknowledged and key in wanted:
+            yield key, entry
 
 
 def _original_tcp_tuple(family: Family, key: ConnectionKey) -> bytes:
@@ -441,13 +421,15 @@ def seconds_left(connection: ConntrackEntry) -> int:
     return int.from_bytes(value(connection.message, _TIMEOUT), "big")
 
 
-def _status_filter(status: int, *, mask: int) -> bytes:
-    """Encode a dump filter for entries whose status bits under ``mask`` equal ``status``.
+def _status_filter(bits: Mapping[int, bool | None]) -> bytes:
+    """Encode a dump filter for entries with these status bits set or clear. None allows both.
 
     Kernels before 5.15 ignore this filter.
     """
+    mask = sum(bit for bit, is_set in bits.items() if is_set is not None)
+    status = sum(bit for bit, is_set in bits.items() if is_set)
     wanted = attribute(_STATUS, struct.pack(">I", status))
-    return wanted + attribute(_STATUS_MASK, struct.pack(">I", mask))
+    return wanted + attribute(_STATUS_MASK, struct.pack(">I", mask)) if mask else b""
 
 
 def _has_seen_reply(message: bytes) -> bool:
@@ -478,10 +460,7 @@ def _protocol_info(connection: ConntrackEntry) -> dict[int, bytes]:
 
 
 def still_unanswered(family: Family, entries: Sequence[ConntrackEntry]) -> list[ConntrackEntry]:
-    """Reread ``entries``, and return those that still exist and still haven't seen a reply.
-
-    Pass at least one entry and at most a few dozen: all responses must fit in the socket buffer.
-    """
+    """Reread ``entries``, and return those that still exist and still haven't seen a reply."""
     current = _get(family, _request_bodies(family, entries))
     return [entry for entry in current if not _has_seen_reply(entry.message)]
 
@@ -490,8 +469,7 @@ def _get(family: Family, bodies: Sequence[bytes]) -> list[ConntrackEntry]:
     """Look up one entry per request body, leaving out those that don't exist."""
     action = f"reading {family.value} conntrack entries"
     with NetlinkSocket() as sock:
-        responses, errors = sock.query_batch(action, FAMILIES[family], _GET, bodies)
-    _raise_unless_enoent(action, errors)
+        responses = sock.look_up(action, FAMILIES[family], _GET, bodies)
     current = (parse(family, response) for response in responses)
     return [entry for entry in current if entry is not None]
 
@@ -507,7 +485,7 @@ def delete(family: Family, stale: Sequence[ConntrackEntry]) -> int:
         _, errors = sock.query_batch(
             action, FAMILIES[family], _DELETE, _request_bodies(family, stale)
         )
-    _raise_unless_enoent(action, errors)
+    raise_unless_missing(action, errors)
     return len(stale) - len(errors)
 
 
@@ -515,13 +493,6 @@ def _request_bodies(family: Family, entries: Sequence[ConntrackEntry]) -> list[b
     """Return a request body that identifies each entry: its message from the reply tuple onward."""
     reply = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size // 2
     return [entry.message[reply:] for entry in entries]
-
-
-def _raise_unless_enoent(action: str, errors: Sequence[int]) -> None:
-    """Raise the first error other than ENOENT, which only means that an entry is already gone."""
-    for number in errors:
-        if number != errno.ENOENT:
-            raise error_from_errno(action, number)
 
 
 def _tuple_filter(

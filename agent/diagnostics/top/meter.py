@@ -140,8 +140,8 @@ class _Traffic:
         self._dumped_at = time.monotonic()
         for entry, state, left in conntrack.answered_dnat(self._family, destinations):
             self._known[self._key(entry)] = left if state in _CLOSED_STATES else None
-        flows = conntrack.dnat_entries(
-            self._family, "udp", replied=False, destinations=destinations
+        flows = conntrack.connections(
+            self._family, "udp", dnat=True, replied=False, destinations=destinations
         )
         self._known |= {self._key(flow): None for flow in flows if flow.protocol == "udp"}
 
@@ -209,7 +209,7 @@ def _unanswered(
     which suggests a NetworkPolicy.
     """
     dump = functools.partial(
-        conntrack.dnat_entries, family, replied=False, destinations=destinations
+        conntrack.connections, family, dnat=True, replied=False, destinations=destinations
     )
     before = {conntrack.identity(family, entry) for entry in dump()}
     if not before:
@@ -250,7 +250,7 @@ def _served_clients(
 ) -> dict[tuple[str, int], set[str]]:
     """Map each of the endpoints that has replied recently to the client IPs it replied to."""
     served: dict[tuple[str, int], set[str]] = {}
-    for entry in conntrack.dnat_entries(family, replied=True) if endpoints else ():
+    for entry in conntrack.connections(family, dnat=True, replied=True) if endpoints else ():
         if entry.endpoint in endpoints and _is_recent(entry, timeouts):
             served.setdefault(entry.endpoint, set()).add(conntrack.client_of(family, entry)[0])
     return served

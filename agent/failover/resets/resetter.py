@@ -135,7 +135,7 @@ class Resetter(Worker):
         return _STALLED_POLL_SECONDS if self._timer.is_active else _POLL_SECONDS
 
     def _connections_to_dead_nodes(self) -> Iterator[ConntrackEntry]:
-        for entry in conntrack.tcp_dnat(self._family):
+        for entry in conntrack.connections(self._family, "tcp", dnat=True):
             destination = self.destinations.at("tcp", entry.destination)
             dead = self._dead_nodes()  # a node can come back during a long scan
             if destination and self._policy.is_on_dead_node(destination, entry.endpoint[0], dead):

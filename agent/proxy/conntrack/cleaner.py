@@ -155,10 +155,10 @@ class UntranslatedCleaner(Cleaner):
 
         if not current.services():
             return
-        entries = conntrack.unanswered_without_dnat(family)
+        entries = conntrack.connections(family, dnat=False, replied=False)
         if any(event.gap is Gap.SUSPECTED for event in events):
-            answered = filter(has_endpoints, conntrack.answered_udp_without_dnat(family))
-            entries = itertools.chain(entries, answered)
+            answered = conntrack.connections(family, "udp", dnat=False, replied=True)
+            entries = itertools.chain(entries, filter(has_endpoints, answered))
         yield from itertools.batched(
             filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH, strict=False
         )
@@ -200,7 +200,7 @@ class UnansweredCleaner(Cleaner):
             destination = current.at("tcp", entry.destination)
             return destination is not None and not destination.selects(entry.endpoint)
 
-        entries = filter(is_stale, conntrack.dnat_entries(family, "tcp", replied=False))
+        entries = filter(is_stale, conntrack.connections(family, "tcp", dnat=True, replied=False))
         for waiting in itertools.batched(entries, _MAX_WAITING, strict=False):
             if not self.sleep_unless_stopped(_GRACE_SECONDS):
                 return

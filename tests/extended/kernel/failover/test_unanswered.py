@@ -22,7 +22,7 @@ def test_connection_established_during_the_cleanup_survives(
 
     Deleting the entries based on that stale list would break the established connections.
     """
-    list_entries = conntrack.dnat_entries
+    list_entries = conntrack.connections
     with FailoverCluster(NFTABLES, "none") as cluster:
         draining, successor = cluster.endpoints(2)
         service = cluster.service([draining])
@@ -30,16 +30,16 @@ def test_connection_established_during_the_cleanup_survives(
         with cluster.connect(service, 3) as clients:
 
             def list_then_complete_handshakes(
-                family: Family, protocol: str, *, replied: bool
+                family: Family, protocol: str, **kind: bool
             ) -> list[conntrack.ConntrackEntry]:
-                entries = list(list_entries(family, protocol, replied=replied))
+                entries = list(list_entries(family, protocol, **kind))
                 assert len(entries) >= 3
                 draining.filter()
                 assert clients.wait() == {draining.ip: 3}
                 cluster.set_endpoints(service, [successor])
                 return entries
 
-            monkeypatch.setattr(conntrack, "dnat_entries", list_then_complete_handshakes)
+            monkeypatch.setattr(conntrack, "connections", list_then_complete_handshakes)
             cleaner = UnansweredCleaner(lambda *_: None, fast_open_connections)
             event = IndexedStore().put(successor.ip, ip=service.address()[0])
             cleaner.observe(event._replace(gap=Gap.KNOWN))
