@@ -19,8 +19,8 @@ import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import NamedTuple
 
+import msgspec
 from pyroute2.nftables.main import NFTables
 
 from agent.addresses import PROTOCOL_NAMES, Family, SocketAddress, canonical_addresses
@@ -107,7 +107,7 @@ IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
 
-class Element(NamedTuple):
+class Element(msgspec.Struct, frozen=True, gc=False):
     """An element of a set or map. Its fields are decoded on demand, as a set can be large."""
 
     attributes: dict[int, bytes]
@@ -140,8 +140,9 @@ class Element(NamedTuple):
     @property
     def packets(self) -> int:
         """The value of the element's counter, or 0 if it has none."""
-        item = self.attributes.get(_ELEMENT_EXPRESSION)
-        counter = _decode_expression(item)[1] if item else {}
+        if _ELEMENT_EXPRESSION not in self.attributes:
+            return 0
+        _, counter = _decode_expression(self.attributes[_ELEMENT_EXPRESSION])
         return int.from_bytes(counter.get(_COUNTER_PACKETS, b""), "big")
 
     @property
