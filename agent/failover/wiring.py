@@ -22,6 +22,7 @@ from agent.failover.ejection.peers import NodePeers
 from agent.failover.resets.policy import ResetPolicy
 from agent.failover.resets.removed_endpoints import RemovedEndpoints
 from agent.failover.resets.resetter import Resetter, has_raw_sockets
+from agent.failover.table.features import Feature
 from agent.failover.table.reader import fast_open_connections
 from agent.failover.table.rules import RECOVERED_COUNTER, RETRIES_COUNTER
 from agent.failover.table.sets import SetKey
@@ -32,7 +33,7 @@ from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import Runner
 from agent.linux.worker import Worker, lasting_cases
 from agent.proxy.cluster.objects import Key, Node
-from agent.proxy.config.settings import Config, node_settings
+from agent.proxy.config.settings import Config
 from agent.proxy.state.destinations import PortEndpoints
 from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.proxy.sync.events import (
@@ -77,30 +78,28 @@ class FailoverComponents:
         submit: Callable[[WorkerEvent | None], None],
     ) -> None:
         self._level = level = config.failover_level
+        self._ejects = level >= FailoverLevel.EJECT
         self._metrics = metrics
         self._report = report
         self._wake = functools.partial(submit, None)
 
+        missing = [Feature.RAW_SOCKETS] if self._ejects and not has_raw_sockets() else []
         self._tables = [TableWriter(family, runner, ruleset, self._wake) for family in families]
         self._syncers = {
             table.family: TableSyncer(
                 table,
-                level,
-                lets_node_out=config.lets_node_out,
-                masquerade_bit=node_settings(config).masquerade_bit,
                 report=report,
                 clock=time.monotonic,
                 audit_period=config.sync_period,
-                has_raw_sockets=has_raw_sockets(),
+                missing=missing,
             )
             for table in self._tables
         }
 
-        self._ejects = level >= FailoverLevel.EJECT
         self._full_services: set[tuple[Family, Key]] = set()
         self._directory = NodeDirectory(client)
         self._peers = NodePeers(
-            node_settings(config).name, self._directory, time.monotonic, LocalIPs().read
+            config.hostname_override, self._directory, time.monotonic, LocalIPs().read
         )
         self._detector = DetectorThread(level, self._peers, submit, self._count_probe)
         self._removed = RemovedEndpoints(self._peers.endpoints, time.monotonic)

@@ -130,8 +130,10 @@ class InProcessController:
             report=self._report,
             clock=time.monotonic,
         )
+        level = failover.level if failover else FailoverLevel.NONE
+        settings = msgspec.structs.replace(_SETTINGS, failover=level)
         node = NodeTracker(
-            store=store, settings=_SETTINGS, facts=lambda _family: _FACTS, report=self._report
+            store=store, settings=settings, facts=lambda _family: _FACTS, report=self._report
         )
         self.controller = Controller(
             queued=tuple,

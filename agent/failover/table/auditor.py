@@ -6,7 +6,7 @@ from collections.abc import Callable
 from agent.failover.table import rules
 from agent.failover.table.element_syncer import ElementSyncer
 from agent.failover.table.kernel_protocol import TableKernel
-from agent.failover.table.replacer import RuleWriter
+from agent.failover.table.replacer import TableReplacer
 from agent.proxy.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks, outline_drift
 
 #: Minimum interval between polls for other programs' changes, however often ``check`` is called.
@@ -25,7 +25,7 @@ class TableAuditor:
     def __init__(
         self,
         kernel: TableKernel,
-        written_rules: RuleWriter,
+        written_rules: TableReplacer,
         elements: ElementSyncer,
         *,
         clock: Callable[[], float],

@@ -22,7 +22,6 @@ from agent.failover.table.elements import (
 from agent.failover.table.sets import Element, SetKey
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
-from agent.proxy.state.model import FailoverLevel
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200
@@ -47,11 +46,8 @@ class ElementSyncer:
     until ``forget_table``. At other times, it just keeps track of changes to Services.
     """
 
-    def __init__(
-        self, kernel: ElementKernel, level: FailoverLevel, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, kernel: ElementKernel, clock: Callable[[], float]) -> None:
         self._kernel = kernel
-        self._level = level
         self._clock = clock
         self._destinations = Destinations()
         self._has_table = False
@@ -106,7 +102,7 @@ class ElementSyncer:
             held = {key for key, _ in _source_ranges(change.before) - _source_ranges(change.after)}
             self._held_until |= dict.fromkeys(held, math.inf)
             if written := self._written.get(change.service):
-                stale = stale_alternates(written, change.after, self._level)
+                stale = stale_alternates(written, change.after, self._destinations.node)
                 stale |= _alternates_at(held, written)
                 self._written[change.service] = tuple(set(written) - stale)
                 removed |= stale
@@ -184,7 +180,7 @@ class ElementSyncer:
     def _desired_elements(self, service: Key, written: Iterable[Element]) -> set[Element]:
         ports = self._destinations.of_service(service)
         current = alternates.by_destination(written)
-        elements = service_elements(ports, self._level, current, index=self._destinations)
+        elements = service_elements(ports, current, index=self._destinations)
         if service in self._changing or service in self._quarantined:
             return {element for element in elements if element[0] not in sets.ALTERNATE_MAPS}
         if any(destination.port.source_ranges for destination in ports):

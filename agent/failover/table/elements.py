@@ -12,22 +12,20 @@ from agent.failover.table import alternates, rules, sets
 from agent.failover.table.sets import Element, SetKey
 from agent.proxy.state.destinations import Destinations, PortEndpoints
 from agent.proxy.state.failures import Reason
-from agent.proxy.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.model import Algorithm, FailoverLevel, NodeConfig
 from agent.proxy.state.topology import ready_or_draining
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2
 
 
-def all_elements(
-    destinations: Destinations, level: FailoverLevel, current: Iterable[Element] = ()
-) -> set[Element]:
+def all_elements(destinations: Destinations, current: Iterable[Element] = ()) -> set[Element]:
     """Return the elements for all Services and for the node's IPs.
 
     ``current`` is the table's current contents. Alternates in it are kept if they are still valid.
     """
     of_services = service_elements(
-        destinations, level, alternates.by_destination(current), index=destinations
+        destinations, alternates.by_destination(current), index=destinations
     )
     return of_services | node_elements(destinations.node_ips)
 
@@ -39,7 +37,6 @@ def node_elements(node_ips: Iterable[str]) -> set[Element]:
 
 def service_elements(
     destinations: Iterable[PortEndpoints],
-    level: FailoverLevel,
     current: Mapping[SetKey, Mapping[str, str | int]],
     *,
     index: Destinations,
@@ -48,11 +45,9 @@ def service_elements(
 
     Args:
         destinations: The Service ports, with their endpoints.
-        level: The node's ``failover`` setting, such as ``retry`` or ``eject``. A Service's
-            annotation can override it.
         current: The current alternates, from ``alternates.by_destination``. Valid ones are kept.
-        index: Provides the node's IPs and name. The name seeds the choice of alternates, so that
-            nodes don't all send their retries to the same endpoints.
+        index: Provides the node's IPs and settings. Its name seeds the choice of alternates, so
+            that nodes don't all send their retries to the same endpoints.
     """
     elements: set[Element] = set()
     for destination in destinations:
@@ -60,13 +55,13 @@ def service_elements(
         if port.cluster_ip:
             elements.add((sets.CLUSTER_IPS, (port.cluster_ip,)))
             elements.update((sets.EJECTED, (port.cluster_ip, ip)) for ip in destination.ejected)
-        elements.update(_unavailable(destination))
-        retry_sets, eject_sets = _set_names(destination, level)
+        elements.update(_unavailable(destination, index.node))
+        retry_sets, eject_sets = _set_names(destination, index.node.failover)
         if not retry_sets and not eject_sets:
             continue
 
         without_alternates = restricted_keys(destination, index.node_ips)
-        for key, pool, choices in _address_pools(destination, index.node_name):
+        for key, pool, choices in _address_pools(destination, index.node.name):
             has_retries = bool(retry_sets) and choices >= _MIN_ENDPOINTS
             names = [*retry_sets, *eject_sets] if has_retries else eject_sets
             is_node_port = len(key) == 1
@@ -76,7 +71,7 @@ def service_elements(
     return elements
 
 
-def _unavailable(destination: PortEndpoints) -> Iterator[Element]:
+def _unavailable(destination: PortEndpoints, node: NodeConfig) -> Iterator[Element]:
     """Yield the addresses at which the rules count the connections that get no endpoint."""
     port = destination.port
     if port.protocol == "sctp" or (destination.internal and destination.external):
@@ -90,7 +85,7 @@ def _unavailable(destination: PortEndpoints) -> Iterator[Element]:
     if not destination.external:
         for ip in (*port.external_ips, *port.load_balancer_ips):
             yield name, (ip, port.port)
-            if not has_endpoints and ip != port.cluster_ip:
+            if node.lets_node_out and not has_endpoints and ip != port.cluster_ip:
                 yield sets.external_set_name(port.protocol), (ip, port.port)
         if port.node_port and not port.shares_node_port:
             yield sets.node_port_set_name(name), (port.node_port,)
@@ -111,17 +106,17 @@ def restricted_keys(destination: PortEndpoints, node_ips: Collection[str]) -> li
 
 
 def stale_alternates(
-    written: Iterable[Element], destinations: Iterable[PortEndpoints], level: FailoverLevel
+    written: Iterable[Element], destinations: Iterable[PortEndpoints], node: NodeConfig
 ) -> set[Element]:
     """Return the alternate map elements that a change to a Service invalidates.
 
     ``written`` holds the Service's current elements, and ``destinations`` its ports after the
-    change. ``level`` is the node's ``failover`` setting.
+    change.
     """
     stale = {element for element in written if element[0] in sets.ALTERNATE_MAPS}
     current = alternates.by_destination(stale)
     for destination in destinations if stale else ():
-        retry_sets, _ = _set_names(destination, level)
+        retry_sets, _ = _set_names(destination, node.failover)
         if retry_sets:
             for key, pool, _ in _address_pools(destination, ""):
                 stale.difference_update(pool.keep(key, current.get(key, {})))

@@ -1,43 +1,31 @@
 """Replace the failover table with an empty one, using the features that the kernel has."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from agent.failover.table import rules
 from agent.failover.table.features import Feature, MissingFeatureError
 from agent.failover.table.kernel_protocol import TableKernel
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import NodeConfig
 
 
-class RuleWriter:
+class TableReplacer:
     """Writes one IP family's rules in the background. Methods raise KernelError on failure.
 
     Attributes:
         missing: The optional features that the last rules had to do without.
         timeouts: The node's conntrack timeouts, as copied into those rules.
-        service_cidrs: The ranges of cluster IPs to put in the next rules.
+        node: The settings to put in the next rules.
         comments: The comments of the last rules, by chain.
         base_chains: The names of the chains that are attached to a hook.
     """
 
-    def __init__(
-        self,
-        kernel: TableKernel,
-        level: FailoverLevel,
-        *,
-        lets_node_out: bool,
-        masquerade_bit: int,
-        has_raw_sockets: bool,
-    ) -> None:
-        needs_raw_sockets = level >= FailoverLevel.EJECT
-        self.missing = {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
+    def __init__(self, kernel: TableKernel, missing: Iterable[Feature]) -> None:
+        self.missing = set(missing)
         self.timeouts: Mapping[str, int] = {}
-        self.service_cidrs: tuple[str, ...] = ()
+        self.node = NodeConfig(kernel.family, "")
         self.comments: Mapping[str, list[str]] = {}
         self.base_chains: list[str] = []
         self._kernel = kernel
-        self._level = level
-        self._lets_node_out = lets_node_out
-        self._masquerade_bit = masquerade_bit
 
     @property
     def limitation(self) -> str | None:
@@ -65,12 +53,9 @@ class RuleWriter:
         self.timeouts = self._kernel.timeouts()
         commands = rules.replace_table(
             self._kernel.template,
-            self._kernel.family,
-            self._level,
+            self.node,
             self.timeouts,
-            self._masquerade_bit,
-            lets_node_out=self._lets_node_out,
-            service_cidrs=self.service_cidrs,
+            service_cidrs=self.node.service_cidrs,
             missing=self.missing,
         )
         self.comments = rules.rule_comments(commands)

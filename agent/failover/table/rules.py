@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from agent.addresses import Family
 from agent.failover.table.features import Feature
 from agent.linux.nft.chain import comment_of
-from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
+from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel, NodeConfig
 
 #: Names of the nftables counters for retries, and for handshakes that succeeded after a retry.
 RETRIES_COUNTER = "retries"
@@ -47,12 +47,9 @@ def table_name(family: Family) -> str:
 
 def replace_table(
     template: str,
-    family: Family,
-    level: FailoverLevel,
+    node: NodeConfig,
     timeouts: Mapping[str, int],
-    masquerade_bit: int = 14,
     *,
-    lets_node_out: bool = False,
     service_cidrs: Collection[str] = (),
     missing: Collection[Feature] = (),
 ) -> str:
@@ -60,12 +57,9 @@ def replace_table(
 
     Args:
         template: The contents of ``table.nft``.
-        family: The table's IP family.
-        level: The failover level, which must be above ``none``.
+        node: The IP family and settings. Its failover level must be above ``none``.
         timeouts: The node's TCP conntrack timeouts in seconds, keyed by state as in the sysctl
             names, such as ``close_wait``.
-        masquerade_bit: The packet mark bit that the Service rules set to request masquerading.
-        lets_node_out: As in ``Config``.
         service_cidrs: The ranges of cluster IPs, if the agent watches them.
         missing: The optional features that this kernel doesn't have.
 
@@ -73,16 +67,16 @@ def replace_table(
         ValueError: The template uses an unknown name or tag.
     """
     tags = {
-        "ipv4": family is Family.V4,
-        "ipv6": family is Family.V6,
-        "node-out": lets_node_out,
+        "ipv4": node.family is Family.V4,
+        "ipv6": node.family is Family.V6,
+        "node-out": node.lets_node_out,
         "service-cidrs": bool(service_cidrs),
-        "eject": level >= FailoverLevel.EJECT,
+        "eject": node.failover >= FailoverLevel.EJECT,
         "timeouts": Feature.TIMEOUTS not in missing,
         "reject": Feature.REJECT not in missing,
     }
     names = {
-        "MASQUERADE_MARK": f"{1 << masquerade_bit:#x}",
+        "MASQUERADE_MARK": f"{1 << node.masquerade_bit:#x}",
         "OTHER_TIMEOUTS": "".join(
             f", {nft_name}: {timeouts[state]}"
             for state, nft_name in _TCP_STATES.items()
@@ -93,10 +87,10 @@ def replace_table(
         "SERVICE_CIDRS": ", ".join(service_cidrs),
     }
     lines = _expand_names(_select_by_tag(_statements(template), tags), names)
-    body = re.sub(r"\bip\b", family.nft_name, "".join(f"  {line}\n" for line in lines))
+    body = re.sub(r"\bip\b", node.family.nft_name, "".join(f"  {line}\n" for line in lines))
 
     # Adding the table first keeps the deletion from failing if it doesn't exist yet.
-    table = table_name(family)
+    table = table_name(node.family)
     return f"add table {table}\ndelete table {table}\ntable {table} {{\n{body}}}\n"
 
 

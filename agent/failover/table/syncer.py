@@ -18,7 +18,7 @@ also deleted at shutdown, because whichever proxy runs next may not keep them up
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from agent.errors import KernelError
 from agent.failover.table.auditor import TableAuditor
@@ -26,8 +26,7 @@ from agent.failover.table.element_syncer import ElementSyncer
 from agent.failover.table.features import Feature
 from agent.failover.table.kernel_protocol import TableKernel
 from agent.failover.table.overflows import OverflowMonitor
-from agent.failover.table.replacer import RuleWriter
-from agent.proxy.state.model import FailoverLevel
+from agent.failover.table.replacer import TableReplacer
 from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.events import (
     AuditFailed,
@@ -76,8 +75,8 @@ class _RewriteSchedule:
 class TableSyncer:
     """Writes the table after the first Service sync, keeps it up to date, and repairs drift.
 
-    ``level`` is the configured amount of failover. Kernel errors are passed to ``report`` as events
-    instead of being raised. ``clock`` and ``audit_period`` are in seconds.
+    Kernel errors are passed to ``report`` as events instead of being raised. ``clock`` and
+    ``audit_period`` are in seconds. ``missing`` holds the features already known to be missing.
 
     Attributes:
         is_intact: Whether the rules were written successfully, with no drift found since.
@@ -86,26 +85,17 @@ class TableSyncer:
     def __init__(
         self,
         kernel: TableKernel,
-        level: FailoverLevel,
         *,
-        lets_node_out: bool,
-        masquerade_bit: int,
         report: ReportEvent,
         clock: Callable[[], float],
         audit_period: float,
-        has_raw_sockets: bool = True,
+        missing: Iterable[Feature] = (),
     ) -> None:
         self.is_intact = False
         self._kernel = kernel
         self._report = report
-        self._rules = RuleWriter(
-            kernel,
-            level,
-            lets_node_out=lets_node_out,
-            masquerade_bit=masquerade_bit,
-            has_raw_sockets=has_raw_sockets,
-        )
-        self._elements = ElementSyncer(kernel, level, clock)
+        self._rules = TableReplacer(kernel, missing)
+        self._elements = ElementSyncer(kernel, clock)
         self._auditor = TableAuditor(
             kernel, self._rules, self._elements, clock=clock, period=audit_period
         )
@@ -143,10 +133,10 @@ class TableSyncer:
 
     def update(self, event: DestinationsChanged) -> None:
         """Update the set elements after a successful Service sync."""
-        cidrs = event.destinations.service_cidrs
-        if self._is_synced and cidrs != self._rules.service_cidrs:
+        node = event.destinations.node
+        if self._is_synced and node.service_cidrs != self._rules.node.service_cidrs:
             self.invalidate(self._drift or "")  # without a warning, as nobody modified the table
-        self._rules.service_cidrs = cidrs
+        self._rules.node = node
         self._is_synced = True
         self._auditor.services = len(event.destinations.services())
         with self._rewrite_on_error():
@@ -191,14 +181,11 @@ class TableSyncer:
     def _check(self) -> None:
         """Run the checks that are due. A failed read is no reason to rewrite the table."""
         try:
-            self._check_for_drift()
+            if drift := self._auditor.check():
+                self.invalidate(drift)
             self._overflows.check()
         except KernelError as error:
             self._report(AuditFailed(self._kernel.family, error))
-
-    def _check_for_drift(self) -> None:
-        if drift := self._auditor.check():
-            self.invalidate(drift)
 
     def invalidate(self, drift: str) -> None:
         """Schedule a rewrite of the whole table. ``drift`` is the reason to log."""

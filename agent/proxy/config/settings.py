@@ -399,14 +399,6 @@ class Config:
         """The ``failover`` setting as an ordered enum, so that levels can be compared."""
         return FAILOVER_LEVELS[self.failover]
 
-    @property
-    def lets_node_out(self) -> bool:
-        """Whether the node's own packets can leave for an external address without endpoints.
-
-        As with kube-proxy, iptables mode only rejects those that arrive or are forwarded.
-        """
-        return self.mode == "iptables"
-
     def with_mode(self, name: Any) -> Config:
         """Return a copy with the proxy mode set to ``iptables`` or ``nftables``."""
         return dataclasses.replace(self, mode=name)
@@ -438,6 +430,8 @@ def node_settings(config: Config) -> NodeSettings:
         bridge=config.detect_local.bridge_interface,
         prefix=config.detect_local.interface_name_prefix,
         node_port_addresses=config.node_port_addresses or default_addresses,
+        failover=config.failover_level,
+        lets_node_out=not nftables,
     )
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.addresses import SocketAddress
+from agent.addresses import Family, SocketAddress
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.model import Endpoint, NodeConfig, ServicePort
 from agent.proxy.state.store import ServiceRecord, Store
@@ -127,22 +127,19 @@ class Destinations:
     Attributes:
         node_ips: The IPs that node ports are served on.
         host_ips: The IPs of all of this node's interfaces.
-        node_name: This node's name, or "" before the first update.
-        service_cidrs: The ranges of cluster IPs, if the agent watches them.
+        node: The settings of the last update. Before the first, a placeholder without a name.
         quarantined: Services that are in the index but have no rules, because the kernel rejected
             them.
     """
 
     def __init__(self) -> None:
         self.node_ips = self.host_ips = frozenset[str]()
-        self.node_name = ""
-        self.service_cidrs: tuple[str, ...] = ()
+        self.node = NodeConfig(Family.V4, "")
         self.quarantined: frozenset[Key] = frozenset()
         self._by_service: dict[Key, tuple[PortEndpoints, ...]] = {}
         self._by_address: dict[SocketAddress, PortEndpoints] = {}
         self._by_cluster_ip: dict[str, PortEndpoints] = {}  # any one of the Service's ports
         self._generation = 0
-        self._zone = ""
 
     def __iter__(self) -> Iterator[PortEndpoints]:
         """Yield all Service ports. Only the main thread may do this."""
@@ -184,7 +181,7 @@ class Destinations:
         If the node's zone has changed, every Service is recomputed, because topology hints may now
         select different endpoints.
         """
-        snapshot = store.snapshot(self._generation if node.zone == self._zone else 0)
+        snapshot = store.snapshot(self._generation if node.zone == self.node.zone else 0)
         changes = [
             DestinationChange(
                 record.key, self.of_service(record.key), _build_destinations(record, node)
@@ -196,9 +193,7 @@ class Destinations:
     def apply(self, pending: PendingChanges) -> list[DestinationChange]:
         """Apply the result of the most recent ``pending`` call, and return its changes."""
         self._generation = pending.generation
-        self._zone = pending.node.zone
-        self.node_name = pending.node.name
-        self.service_cidrs = pending.node.service_cidrs
+        self.node = pending.node
         for change in pending.changes:
             self._replace(change)
         return pending.changes

@@ -229,3 +229,5 @@ class NodeConfig(msgspec.Struct, frozen=True, gc=False):
     detect_value: str = ""  # the CIDR, interface name or name prefix that detect_local matches
     node_port_ips: tuple[str, ...] | None = None  # IPs that serve node ports; None means all
     service_cidrs: tuple[str, ...] = ()  # the cluster IP ranges; empty if unknown
+    failover: FailoverLevel = FailoverLevel.EJECT
+    lets_node_out: bool = True

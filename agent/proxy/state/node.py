@@ -11,7 +11,7 @@ import msgspec
 from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.proxy.cluster.objects import LABEL_ZONE, Key, Node
 from agent.proxy.state.external_addresses import Parse
-from agent.proxy.state.model import DetectLocal, NodeConfig
+from agent.proxy.state.model import DetectLocal, FailoverLevel, NodeConfig
 from agent.proxy.state.service_cidrs import ServiceCidrs
 from agent.proxy.state.services import Problem, make_problems
 
@@ -43,6 +43,10 @@ class NodeSettings(msgspec.Struct, frozen=True):
     bridge: str = ""
     prefix: str = ""
     node_port_addresses: tuple[str, ...] = ()  # CIDRs and keywords; empty for all addresses
+    failover: FailoverLevel = FailoverLevel.EJECT  # a Service's annotation can override it
+    #: Whether the node's own packets can leave for an external address without endpoints. As with
+    #: kube-proxy, iptables mode only rejects those that arrive or are forwarded.
+    lets_node_out: bool = True
 
 
 class KernelFacts(msgspec.Struct, frozen=True):
@@ -182,6 +186,8 @@ def node_config(
         detect_value=value,
         node_port_ips=allowed_ips,
         service_cidrs=service_cidrs.ranges(family, networks) if service_cidrs else (),
+        failover=settings.failover,
+        lets_node_out=settings.lets_node_out,
     )
 
 

@@ -14,6 +14,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
 from agent import logs
 from agent.addresses import Family
 from agent.diagnostics.render import render_rules
@@ -156,20 +158,17 @@ class Oracle:
         timeouts = self._node.call(tcp_timeouts)
         by_family = {}
         for family in settings.families:
-            node = node_config(family, settings.node, info, facts)
+            node = msgspec.structs.replace(
+                node_config(family, settings.node, info, facts),
+                failover=settings.failover,
+                lets_node_out=settings.backend != NFTABLES,
+            )
             destinations = Destinations()
             destinations.node_ips = open_node_port_ips(node, facts)
             destinations.update(store, node)
             present = self._node.call(FailoverTable(family).elements)
-            expected = elements.all_elements(destinations, settings.failover, present)
-            table = failover_rules.replace_table(
-                read_template(),
-                family,
-                settings.failover,
-                timeouts,
-                node.masquerade_bit,
-                lets_node_out=settings.config().lets_node_out,
-            )
+            expected = elements.all_elements(destinations, present)
+            table = failover_rules.replace_table(read_template(), node, timeouts)
             self._restore(NFTABLES, family, table + elements.add_commands(family, expected))
             by_family[family] = failover_table(self._scratch, family)
         return by_family
@@ -249,7 +248,7 @@ def failover_table(namespace: Namespace, family: Family) -> Tables:
     are returned as empty.
     """
     objects = nftables_objects(namespace, FAILOVER_TABLE, family.value)
-    script = failover_rules.replace_table(read_template(), family, FailoverLevel.FULL, {})
+    script = failover_rules.replace_table(read_template(), NodeConfig(family, ""), {})
     written = {*STATIC_SETS, *failover_rules.rule_comments(script)}
     kept = {name: items if name in written else [] for name, items in objects.items()}
     return {FAILOVER_TABLE: kept} if kept else {}

@@ -21,7 +21,7 @@ from agent.failover.table import rules
 from agent.failover.table.reader import read_template
 from agent.linux.netlink import NetlinkSocket
 from agent.proxy.state.ejection import NodeState
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel, NodeConfig
 from agent.proxy.sync.events import NodesProbed
 from tests.support.destinations import A, PeersHarness, on
 from tests.support.failover.failover_cluster import TABLE
@@ -39,7 +39,9 @@ def test_node_is_ejected_after_netlink_errors_and_restored_during_them(
     ``method`` is the netlink call that fails: ``dump`` lists the unresponsive endpoints, and
     ``query_batch`` looks up when endpoints last replied.
     """
-    table = rules.replace_table(read_template(), Family.V4, FailoverLevel.EJECT, {})
+    table = rules.replace_table(
+        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT), {}
+    )
     namespace.run(["nft", "-f", "-"], stdin=f"{table}add element {TABLE} unresponsive {{ {A} }}\n")
     harness = PeersHarness(red=RED_NODE_IP)
     harness.put(on("red", A))
@@ -82,7 +84,9 @@ def test_ten_dead_nodes_trigger_probes_of_all_other_nodes(namespace: Namespace) 
     """
     namespace.run(
         ["nft", "-f", "-"],
-        stdin=rules.replace_table(read_template(), Family.V4, FailoverLevel.EJECT, {}),
+        stdin=rules.replace_table(
+            read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT), {}
+        ),
     )
     numbers = range(1, 13)
     harness = PeersHarness(**{f"zone-{number}": f"192.0.2.{number}" for number in numbers})

@@ -14,7 +14,7 @@ from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.failover.table import rules
 from agent.failover.table.reader import read_template
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel, NodeConfig
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.missing_features import without
@@ -128,7 +128,9 @@ def test_verify_explains_a_table_that_the_agent_cannot_write(host: Host, tmp_pat
 
 
 def test_the_docs_list_the_kernel_option_for_each_expression(namespace: Namespace) -> None:
-    table = rules.replace_table(read_template(), Family.V4, FailoverLevel.FULL, {})
+    table = rules.replace_table(
+        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.FULL), {}
+    )
     code = namespace.run(["nft", "--debug", "netlink", "--file", "-"], stdin=table).stdout
     expressions = set(re.findall(r"\[ (\w+)", code)) - EXPRESSIONS_WITHOUT_OWN_OPTION
     page = (ROOT / "docs/compatibility.md").read_text(encoding="utf-8")

@@ -31,7 +31,7 @@ from agent.failover.table.sets import Element
 from agent.failover.table.writer import TableWriter
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel, NodeConfig
 from tests.support import objects, programs
 from tests.support.failover.endpoints import REFUSED, failures, retransmissions, send_packets
 from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, count_packets
@@ -65,7 +65,9 @@ def test_level_none_has_no_table_and_deletes_unanswered_entries_of_removed_endpo
 
 
 def test_level_none_deletes_the_table_of_an_earlier_agent(host: Host) -> None:
-    text = rules.replace_table(read_template(), Family.V4, FailoverLevel.RETRY, {})
+    text = rules.replace_table(
+        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.RETRY), {}
+    )
     host.namespace.run(["nft", "--file", "-"], stdin=text)
     host.agent("--failover", "none", backend=NFTABLES).start()
     until(lambda: not listing(host.namespace))
@@ -158,7 +160,9 @@ def fill_sets(cluster: FailoverCluster, present: Iterable[Element], names: Itera
     Each is shrunk to a size of one and given a dummy element. ``present`` holds the elements that
     the agent had written, which are carried over to the new table.
     """
-    text = rules.replace_table(read_template(), Family.V4, FailoverLevel.EJECT, {})
+    text = rules.replace_table(
+        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT), {}
+    )
     text += elements.add_commands(Family.V4, present)
     for name in names:
         declaration = re.search(rf"set {name} {{ typeof (.*?);.*", text)
@@ -417,7 +421,9 @@ def test_warning_names_a_user_namespace_as_the_reason(host: Host, tmp_path: Path
     manifests = tmp_path / "web.yaml"
     manifests.write_text(yaml.safe_dump_all(WEB))
     rootless = ["unshare", "--user", "--map-root-user", "--net"]
-    text = rules.replace_table(read_template(), Family.V4, FailoverLevel.RETRY, {})
+    text = rules.replace_table(
+        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.RETRY), {}
+    )
     if not host.namespace.run([*rootless, "nft", "-f", "-"], stdin=text, check=False).returncode:
         pytest.skip("this kernel allows rules that rewrite packets in a user namespace")
     agent = host.agent(source=manifests, backend=NFTABLES, prefix=rootless).launch()

@@ -13,7 +13,7 @@ from agent.nftables.rules.table_content import DesiredTable
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.state.algorithms import AlgorithmPolicy
 from agent.proxy.state.destinations import Destinations
-from agent.proxy.state.model import Algorithm, FailoverLevel, NodeConfig
+from agent.proxy.state.model import Algorithm, NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.dumps import desired_tables
@@ -70,7 +70,7 @@ def test_the_costliest_services_need_less_than_200_mb(
         destinations = Destinations()
         index = NodeEndpoints()
         index.update(Family.V4, destinations.update(state, NodeConfig(Family.V4, NODE)))
-        all_elements(destinations, FailoverLevel.EJECT)
+        all_elements(destinations)
         text(state, NodeConfig(Family.V4, NODE))
         _, peak = tracemalloc.get_traced_memory()
     finally:

@@ -28,7 +28,11 @@ from agent.failover.table.elements import (
     stale_alternates,
 )
 from agent.failover.table.sets import ALTERNATE_MAPS, ALTERNATES, CLUSTER_IPS, Element
+from agent.proxy.config.click_options import default_config
+from agent.proxy.config.settings import node_settings
+from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
 
@@ -38,9 +42,17 @@ EJECT = FailoverLevel.EJECT
 STICKY: dict[str, Any] = {"sessionAffinity": "ClientIP"}
 
 
+def elements_at(
+    destinations: Destinations, level: FailoverLevel, current: Iterable[Element] = ()
+) -> set[Element]:
+    """Set the node's ``failover`` setting to ``level``, and return all elements."""
+    destinations.node = replace(destinations.node, failover=level)
+    return all_elements(destinations, current)
+
+
 def elements(level: FailoverLevel, *endpoints: Any, **service: Any) -> set[Element]:
     """Create one Service and return its elements at ``level``, except for alternates and IPs."""
-    written = all_elements(IndexedStore().put(*endpoints, **service).destinations, level)
+    written = elements_at(IndexedStore().put(*endpoints, **service).destinations, level)
     return {element for element in written if element[0] not in {*ALTERNATE_MAPS, CLUSTER_IPS}}
 
 
@@ -78,17 +90,18 @@ def test_sticky_service_has_no_failover_below_full(
     level: FailoverLevel, annotation: str, algorithm: Algorithm
 ) -> None:
     indexed = IndexedStore()
+    indexed.node = replace(indexed.node, failover=level)
     indexed.put(A, B, type="NodePort", node_port=30080, failover=annotation, **STICKY)
     (destination,) = indexed.destinations
     destination = replace(destination, port=replace(destination.port, algorithm=algorithm))
-    written = service_elements([destination], level, {}, index=indexed.destinations)
+    written = service_elements([destination], {}, index=indexed.destinations)
     assert written == {("cluster-ips", ("10.96.0.1",))}
 
 
 def test_raised_sticky_service_has_the_same_elements_as_on_a_node_at_full() -> None:
-    raised = all_elements(IndexedStore().put(A, B, failover="full", **STICKY).destinations, EJECT)
+    raised = elements_at(IndexedStore().put(A, B, failover="full", **STICKY).destinations, EJECT)
     plain = IndexedStore().put(A, B, **STICKY).destinations
-    assert raised == all_elements(plain, FailoverLevel.FULL) != set()
+    assert raised == elements_at(plain, FailoverLevel.FULL) != set()
 
 
 @pytest.mark.parametrize("change", [STICKY, {"failover": "none"}])
@@ -96,8 +109,8 @@ def test_alternates_are_stale_as_soon_as_a_service_loses_its_retries(
     change: dict[str, Any],
 ) -> None:
     indexed = IndexedStore()
-    written = all_elements(indexed.put(A, B).destinations, EJECT)
-    stale = stale_alternates(written, indexed.put(A, B, **change).destinations, EJECT)
+    written = elements_at(indexed.put(A, B).destinations, EJECT)
+    stale = stale_alternates(written, indexed.put(A, B, **change).destinations, indexed.node)
     assert alternates(stale) == alternates(written) != {}
 
 
@@ -111,15 +124,15 @@ def test_destination_needs_two_usable_endpoints_to_get_retries() -> None:
 
 def test_ejection_removes_the_alternate_but_keeps_failover_enabled() -> None:
     indexed = IndexedStore()
-    before = all_elements(indexed.put(A, B).destinations, EJECT)
-    after = all_elements(indexed.eject([A]).destinations, EJECT, before)
+    before = elements_at(indexed.put(A, B).destinations, EJECT)
+    after = elements_at(indexed.eject([A]).destinations, EJECT, before)
     assert after - before == {("ejected", ("10.96.0.1", A))}
     assert [fields for _, fields in before - after] == [("10.96.0.1", 80, A)]
 
 
 def test_unready_endpoint_is_not_an_alternate() -> None:
     event = IndexedStore().put(A, B, decoded.endpoint(C, ready=False))
-    assert sorted(map(str, alternates(all_elements(event.destinations, RETRY)).values())) == [A, B]
+    assert sorted(map(str, alternates(elements_at(event.destinations, RETRY)).values())) == [A, B]
 
 
 def test_local_traffic_policy_limits_external_destinations_to_local_alternates() -> None:
@@ -129,7 +142,7 @@ def test_local_traffic_policy_limits_external_destinations_to_local_alternates()
         "ingress": ["203.0.113.1"],
     }
     event = IndexedStore().put(local(A), B, externalTrafficPolicy="Local", **service)
-    written = all_elements(event.destinations, RETRY)
+    written = elements_at(event.destinations, RETRY)
     assert set(alternates(written).values()) == {A, B}
     assert set(alternates(written, "203.0.113.1").values()) == {A}
     assert ("alternate-0-node-ports", (30080, A)) in written
@@ -143,7 +156,7 @@ def test_cluster_ip_keeps_its_alternates_if_it_is_also_an_external_address(field
     """
     service: dict[str, Any] = {"type": "LoadBalancer", field: ["10.96.0.1"]}
     event = IndexedStore().put(local(A), local(B), C, internalTrafficPolicy="Local", **service)
-    written = all_elements(event.destinations, RETRY)
+    written = elements_at(event.destinations, RETRY)
     assert sorted(fields[2] for name, fields in written if name in ALTERNATES) == [A, B]
 
 
@@ -157,23 +170,33 @@ def test_node_port_has_no_elements_while_another_service_uses_that_port_on_a_nod
     indexed = IndexedStore()
     indexed.store.set_node_ips(Family.V4, ["192.0.2.10"])
     event = indexed.put(A, B, type="NodePort", node_port=30080)
-    alone = all_elements(event.destinations, RETRY)
+    alone = elements_at(event.destinations, RETRY)
     older: dict[str, Any] = {"ingress": ["192.0.2.10"], "created": "2001-01-01T00:00:00Z"}
     indexed.store.put_service(decoded.service("old", "10.96.0.2", ports=[{"port": 30080}], **older))
-    shared = all_elements(indexed.sync().destinations, RETRY)
+    shared = elements_at(indexed.sync().destinations, RETRY)
     assert {fields[0] for _, fields in alone} == {"10.96.0.1", 30080}
     for_counting = {"no-endpoints-tcp", "external-tcp", "cluster-ips"}
     assert {fields[0] for name, fields in shared if name not in for_counting} == {"10.96.0.1"}
-    assert all_elements(indexed.delete("old").destinations, RETRY) == alone
+    assert elements_at(indexed.delete("old").destinations, RETRY) == alone
+
+
+@pytest.mark.parametrize(("mode", "is_listed"), [("iptables", True), ("nftables", False)])
+def test_only_iptables_mode_lists_external_addresses(mode: str, *, is_listed: bool) -> None:
+    indexed = IndexedStore()
+    settings = node_settings(default_config().with_mode(mode))
+    indexed.node = node_config(Family.V4, settings, NodeInfo(), KernelFacts())
+    written = all_elements(indexed.put(type="LoadBalancer", ingress=["203.0.113.1"]).destinations)
+    assert ("no-endpoints-tcp", ("203.0.113.1", 80)) in written
+    assert (("external-tcp", ("203.0.113.1", 80)) in written) is is_listed
 
 
 def test_five_alternates_keep_their_slots_until_they_are_removed() -> None:
     indexed = IndexedStore()
-    first = all_elements(indexed.put(*MANY_IPS[:50]).destinations, RETRY)
+    first = elements_at(indexed.put(*MANY_IPS[:50]).destinations, RETRY)
     assert len(set(alternates(first).values())) == 5
-    assert all_elements(indexed.put(*MANY_IPS).destinations, RETRY, first) == first
+    assert elements_at(indexed.put(*MANY_IPS).destinations, RETRY, first) == first
     remaining = [ip for ip in MANY_IPS if ip != alternates(first)["alternate-2"]]
-    second = all_elements(indexed.put(*remaining).destinations, RETRY, first)
+    second = elements_at(indexed.put(*remaining).destinations, RETRY, first)
     assert [name for name, _ in first ^ second] == ["alternate-2", "alternate-2"]
     assert len(set(alternates(second).values())) == 5
 
@@ -182,8 +205,8 @@ def test_nodes_choose_different_alternates() -> None:
     destinations = IndexedStore().put(*MANY_IPS).destinations
     chosen: Counter[object] = Counter()
     for number in range(200):
-        destinations.node_name = f"node-{number}"
-        chosen.update(alternates(all_elements(destinations, RETRY)).values())
+        destinations.node = replace(destinations.node, name=f"node-{number}")
+        chosen.update(alternates(elements_at(destinations, RETRY)).values())
     assert max(chosen.values()) < 25  # the mean is 200 nodes * 5 slots / 100 endpoints = 10
 
 
@@ -192,7 +215,7 @@ def test_alternates_are_replaced_when_the_target_port_changes() -> None:
         ("alternate-port", ("10.96.0.1", 80, 1)),
         ("alternate-4", ("10.96.0.1", 80, A)),
     }
-    written = all_elements(IndexedStore().put(A, B).destinations, RETRY, former)
+    written = elements_at(IndexedStore().put(A, B).destinations, RETRY, former)
     assert ("alternate-port", ("10.96.0.1", 80, 8080)) in written
     assert not written & former
 

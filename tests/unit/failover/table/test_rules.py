@@ -11,9 +11,10 @@ from agent.addresses import Family
 from agent.failover.table import rules, sets
 from agent.failover.table.features import Feature
 from agent.failover.table.reader import read_template
-from agent.proxy.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel, NodeConfig
 
 TEMPLATE = read_template()
+EJECT_NODE = NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT)
 
 
 def declarations(script: str) -> dict[str, str]:
@@ -23,7 +24,7 @@ def declarations(script: str) -> dict[str, str]:
 
 def expand(template: str, family: Family = Family.V4) -> list[str]:
     """Return the lines that a template yields at the ``retry`` level, without their indentation."""
-    script = rules.replace_table(template, family, FailoverLevel.RETRY, {})
+    script = rules.replace_table(template, NodeConfig(family, "", failover=FailoverLevel.RETRY), {})
     return [line.strip() for line in script.splitlines()[3:-1]]
 
 
@@ -59,7 +60,7 @@ def test_unknown_name_or_tag_is_an_error(template: str, message: str) -> None:
 
 
 def test_dynamic_sets_have_the_timeouts_that_the_agent_assumes() -> None:
-    declared = declarations(rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.EJECT, {}))
+    declared = declarations(rules.replace_table(TEMPLATE, EJECT_NODE, {}))
     assumed = [each for each in vars(sets).values() if isinstance(each, sets.DynamicSet)]
     for name, seconds in [*assumed, ("steer-0", sets.STEERING_SECONDS)]:
         ((number, unit),) = re.findall(r"timeout (\d+)(m?s);", declared[name])
@@ -67,7 +68,7 @@ def test_dynamic_sets_have_the_timeouts_that_the_agent_assumes() -> None:
 
 
 def test_static_sets_have_the_fields_that_the_agent_writes() -> None:
-    declared = declarations(rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.EJECT, {}))
+    declared = declarations(rules.replace_table(TEMPLATE, EJECT_NODE, {}))
     for name, fields in sets.STATIC_SETS.items():
         key, _, value = declared[name].partition(" : ")
         assert fields == tuple(
@@ -77,17 +78,18 @@ def test_static_sets_have_the_fields_that_the_agent_writes() -> None:
 
 
 def test_every_essential_set_and_tally_has_an_overflow_counter() -> None:
-    script = rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.EJECT, {})
+    script = rules.replace_table(TEMPLATE, EJECT_NODE, {})
     counted = set(re.findall(r'counter name "([\w-]+-full)"', script))
     assert counted == set(
         map(sets.overflow_counter, (*sets.ESSENTIAL_SETS, *sets.TALLIES.values()))
     )
 
 
+@pytest.mark.parametrize("lets_node_out", [True, False])
 @pytest.mark.parametrize("family", Family)
 @pytest.mark.parametrize("level", list(FailoverLevel)[1:])
 def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
-    family: Family, level: FailoverLevel
+    family: Family, level: FailoverLevel, *, lets_node_out: bool
 ) -> None:
     """Check three properties of the set and map declarations.
 
@@ -99,7 +101,8 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
     Third, a set has a size limit if packets can add elements to it. The ``STATIC_SETS`` have none,
     because only the agent writes to them.
     """
-    text = rules.replace_table(TEMPLATE, family, level, {}, lets_node_out=True)
+    node = NodeConfig(family, "", failover=level, lets_node_out=lets_node_out)
+    text = rules.replace_table(TEMPLATE, node, {})
     declared = declarations(text)
     assert set(re.findall(r"@(?!th,)([\w-]+)", text)) == declared.keys() - {sets.EJECTED}
     for name, declaration in declared.items():
@@ -108,7 +111,7 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
 
 
 def test_no_overflow_is_inferred_from_an_element_that_another_cpu_can_delete() -> None:
-    text = rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.EJECT, {})
+    text = rules.replace_table(TEMPLATE, EJECT_NODE, {})
     counting = "\n".join(re.findall(r'.*counter name "[\w-]+-full".*', text))
     must_be_missing = set(re.findall(r"!= @([\w-]+)", counting))
     assert must_be_missing
@@ -116,18 +119,20 @@ def test_no_overflow_is_inferred_from_an_element_that_another_cpu_can_delete() -
 
 
 def test_retry_level_has_no_ejection_or_reset_rules() -> None:
-    text = rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.RETRY, {})
+    text = rules.replace_table(
+        TEMPLATE, NodeConfig(Family.V4, "", failover=FailoverLevel.RETRY), {}
+    )
     assert not re.search(r"@(unresponsive|resetting|eject)|reject with", text)
 
 
 def test_reject_statement_is_omitted_if_the_kernel_does_not_support_it() -> None:
-    text = rules.replace_table(
-        TEMPLATE, Family.V4, FailoverLevel.EJECT, {}, missing={Feature.REJECT}
-    )
+    text = rules.replace_table(TEMPLATE, EJECT_NODE, {}, missing={Feature.REJECT})
     assert "reject with" not in text
 
 
 def test_conntrack_timeout_policy_copies_the_node_timeouts_except_syn_sent() -> None:
     timeouts = {"syn_sent": 120, "established": 86400, "unacknowledged": 7, "future_state": 1}
-    text = rules.replace_table(TEMPLATE, Family.V4, FailoverLevel.RETRY, timeouts)
+    text = rules.replace_table(
+        TEMPLATE, NodeConfig(Family.V4, "", failover=FailoverLevel.RETRY), timeouts
+    )
     assert "policy = { syn_sent: 1, established: 86400, unack: 7 }" in text

@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.errors import KernelError
@@ -134,8 +135,9 @@ class FakeTable:
 class Harness(IndexedStore):
     """Connects a Service store to a ``TableSyncer`` on a ``FakeTable``, and collects its events."""
 
-    def __init__(self, level: FailoverLevel = FailoverLevel.RETRY) -> None:
+    def __init__(self) -> None:
         super().__init__()
+        self.node = replace(self.node, failover=FailoverLevel.RETRY)
         self.clock = Clock()
         self.table = FakeTable(self.clock)
         self.events: list[object] = []
@@ -144,9 +146,6 @@ class Harness(IndexedStore):
         self.sync_fails = False
         self.syncer = TableSyncer(
             self.table,
-            level,
-            lets_node_out=True,
-            masquerade_bit=14,
             report=self.events.append,
             clock=self.clock,
             audit_period=AUDIT_PERIOD,
@@ -177,7 +176,7 @@ class Harness(IndexedStore):
 
     def is_complete(self) -> bool:
         """Return whether the table exists and has exactly the elements that the Services need."""
-        desired = all_elements(self.destinations, FailoverLevel.RETRY, self.table.present)
+        desired = all_elements(self.destinations, self.table.present)
         return bool(self.table.text) and self.table.present == desired
 
 
@@ -197,7 +196,7 @@ def test_nothing_is_written_before_the_first_sync() -> None:
 
 
 def test_new_service_cidrs_rewrite_the_table_without_reporting_drift(harness: Harness) -> None:
-    harness.destinations.service_cidrs = ("10.96.0.0/16",)
+    harness.destinations.node = replace(harness.node, service_cidrs=("10.96.0.0/16",))
     harness.syncer.update(DestinationsChanged(Family.V4, harness.destinations, ()))
     harness.advance(60)
 
