@@ -128,7 +128,6 @@ class Reporting:
             status=msgspec.structs.replace(self.reporter.status(), invalid_objects=(), events=()),
             backend=self._node.mode.backend(),
             unserved=self.health.unserved,
-            api_failure=self.watches.api_failure(),
             contacts={kind: seconds for (kind,), seconds in contacts.items()},
         )
 

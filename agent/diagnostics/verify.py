@@ -19,10 +19,10 @@ from agent.modes import installed_rules
 from agent.proxy.config.click_options import default_config
 from agent.proxy.sync.drift import Drift
 from agent.report.checks.findings import Finding, FindingKind
-from agent.report.conditions import ProxyCondition
+from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.status.agent_socket import ask_agent
 from agent.report.status.audit_report import AgentReport, FamilyAudit, TableAudit
-from agent.report.status.document import ActiveCondition, FamilyStatus
+from agent.report.status.document import ActiveCondition, FamilyStatus, Status
 from agent.text import pluralize
 
 #: Describes each value of ``Drift.what``.
@@ -62,7 +62,7 @@ def verify_node(timeout: float) -> Verification:
 
     states = {state.family: state for state in status.families}
     for audit in report.families:
-        _add_family(result, audit, states[audit.family.value])
+        _add_family(result, audit, states[audit.family.value], status)
 
     try:
         # Until its first sync, the agent deliberately leaves the previous proxy's rules in place.
@@ -125,10 +125,10 @@ def _ask_agent(timeout: float) -> AgentReport:
 
 def _agent_findings(report: AgentReport) -> Iterator[Finding]:
     """Report what an audit can't see: rules that are intact, but out of date or never written."""
-    if failure := report.api_failure:
+    for error in report.status.details(ProxyCondition.WATCH_FAILING):
         yield Finding(
             kind=FindingKind.WATCH_FAILING,
-            text=f"the agent gets no updates from the API server: {failure.error}",
+            text=f"the agent gets no updates from the API server: {error}",
             expected="working watches, or the rules go out of date; check the agent's log",
         )
     if not report.families:
@@ -146,20 +146,22 @@ def _agent_findings(report: AgentReport) -> Iterator[Finding]:
         )
 
 
-def _add_family(result: Verification, audit: FamilyAudit, state: FamilyStatus) -> None:
+def _add_family(
+    result: Verification, audit: FamilyAudit, state: FamilyStatus, status: Status
+) -> None:
     family = audit.family
     rules = sum(state.rules.values())
     result.families.append(
         FamilySummary(state.family, rules, state.services, state.failover, state.ejected)
     )
-    if state.ignored:
+    if status.details(ProxyCondition.UNUSED_FAMILY_FAILING, state.family):
         return
 
     result.findings += _drift_findings(family, audit.rules)
     result.findings += _drift_findings(family, audit.failover)
-    result.findings += _sync_findings(audit, state)
+    result.findings += _sync_findings(audit, state, status)
 
-    if audit.failover.error and not state.failover_error:
+    if audit.failover.error and not status.details(FailoverCondition.UNAVAILABLE, state.family):
         result.not_checked.append(f"the {state.family} failover rules: {audit.failover.error}")
 
     if audit.kernel_error:
@@ -198,9 +200,10 @@ def _drift_findings(family: Family, audit: TableAudit) -> Iterator[Finding]:
         )
 
 
-def _sync_findings(audit: FamilyAudit, state: FamilyStatus) -> Iterator[Finding]:
+def _sync_findings(audit: FamilyAudit, state: FamilyStatus, status: Status) -> Iterator[Finding]:
     if audit.rules.error:
-        reason = ": ".join(filter(None, (audit.rules.error, state.sync_error)))
+        sync_errors = status.details(ProxyCondition.SYNC_FAILING, state.family)
+        reason = ": ".join([audit.rules.error, *sync_errors])
         yield Finding(
             kind=FindingKind.NOT_AUDITED,
             family=audit.family,
@@ -212,7 +215,7 @@ def _sync_findings(audit: FamilyAudit, state: FamilyStatus) -> Iterator[Finding]
             kind=FindingKind.QUARANTINED,
             family=audit.family,
             service=item.service,
-            text=f"the Service has no rules, because the kernel rejected them: {item.reason}",
+            text=f"the Service is not served, because the kernel rejected its rules: {item.reason}",
             expected=f"accepted by the kernel; the agent retries at {item.retry_at}",
         )
 

@@ -20,7 +20,7 @@ from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
 from agent.proxy.sync import events
 from agent.report.condition_tracker import ConditionTracker
-from agent.report.conditions import CONDITIONS, FailoverCondition, ProxyCondition
+from agent.report.conditions import CONDITIONS, ProxyCondition
 from agent.report.health.agent_health import HealthState
 from agent.report.http.http_server import Listener
 from agent.report.journal import Journal
@@ -186,14 +186,9 @@ class Reporter:
         since = self.health.families[family].pending_since
         quarantined = self._conditions.cases(ProxyCondition.SERVICES_QUARANTINED, family)
         takeover = self._conditions.cases(ProxyCondition.TAKEOVER_FAILING, family)
-        syncs = self._conditions.cases(ProxyCondition.SYNC_FAILING, family)
-        failover = self._conditions.cases(FailoverCondition.UNAVAILABLE, family)
         return msgspec.structs.replace(
             self._statuses[family],
             pending_seconds=None if since is None else round(self.health.monotonic() - since, 1),
-            ignored=self.health.families[family].is_ignored,
-            sync_error="".join(str(case["error"])[:500] for case in syncs.values()),
-            failover_error="".join(failover)[:500],
             takeover_error="".join(str(case["error"]) for case in takeover.values()),
             quarantined=tuple(
                 QuarantinedService(str(case["service"]), str(case["reason"]), str(case["retry_at"]))

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 import msgspec
 
 from agent.addresses import Family
-from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.sync.drift import Drift
 from agent.report.checks.findings import Finding
 from agent.report.status.document import Status
@@ -62,5 +61,4 @@ class AgentReport(msgspec.Struct, frozen=True, kw_only=True):
     status: Status
     backend: str
     unserved: str
-    api_failure: ApiFailure | None
     contacts: dict[str, float]

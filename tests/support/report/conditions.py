@@ -26,7 +26,9 @@ def provoke(harness, condition):
         harness.publish(SyncRequested(Family.V4, has_services=True))
         harness.now += 3600
     else:
-        harness.publish(ConditionChecked(condition, {"one": example_case(condition)}, Family.V4))
+        # An unused IP family hides its other conditions.
+        family = Family.V6 if condition is ProxyCondition.UNUSED_FAMILY_FAILING else Family.V4
+        harness.publish(ConditionChecked(condition, {"one": example_case(condition)}, family))
 
 
 def active(condition, name="", **fields):
