@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.build import build_version
+from agent.diagnostics.plugin_format import format_digest
 from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import FailoverCondition, ProxyCondition
@@ -128,7 +129,7 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
     old = agent_status(synced_family(last_sync="2026-01-31T09:00:00Z"))
     nodes = [
         FakeNode("node-10", printing(old)),
-        FakeNode("node-9", printing(agent_status())),
+        FakeNode("node-9", printing(agent_status()), version="0.3.0+0a1b", format=format_digest()),
         FakeNode("node-1", printing(degraded)),
         FakeNode("node-2", None),
         FakeNode("node-3", printing(None), state="CrashLoopBackOff", is_ready=False),
@@ -148,7 +149,7 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
         ["node-3", "-", "-", "NotRunning", "-", "-", "-", "-"],
         ["node-4", "iptables", build_version(), "NotReady", "12s", "0", "0", "0"],
         ["node-5", "-", "9.9.9", "OtherVersion", "-", "-", "-", "-"],
-        ["node-9", "iptables", build_version(), "Healthy", "12s", "0", "0", "0"],
+        ["node-9", "iptables", "0.3.0+0a1b", "Healthy", "12s", "0", "0", "0"],
         ["node-10", "iptables", build_version(), "Healthy", "3h", "0", "0", "0"],
     ]
     assert result.exit_code == 2
