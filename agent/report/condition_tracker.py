@@ -38,13 +38,12 @@ class ConditionTracker:
         """Replace a condition's cases. Log each new one, or that the last one has ended."""
         declared = condition.value
         scopes = _SCOPES if declared.is_shared else (family,)
-        known = {name for scope in scopes for name in self._cases.get((condition, scope), ())}
+        known = {name for scope in scopes for name in self.cases(condition, scope)}
         where = {"family": family.value} if family else {}
 
-        before = self._cases.pop((condition, family), None)
-        if cases:
-            self._cases[condition, family] = cases
-        elif before:
+        before = self.cases(condition, family)
+        self._cases[condition, family] = cases
+        if before and not cases:
             self._record(log.info, declared.resolved, **where, condition=declared.reason)
 
         for name, case in cases.items():
@@ -58,7 +57,7 @@ class ConditionTracker:
                 self._create_event(NodeEvent(reason, "Sync", note))
 
     def cases(self, condition: Condition, family: Family | None) -> Cases:
-        """Return a condition's current cases in an IP family or, with None, on the node."""
+        """Return a condition's cases in an IP family or, with None, on the node. Thread-safe."""
         return self._cases.get((condition, family), {})
 
     def active(self) -> Iterator[ActiveCondition]:

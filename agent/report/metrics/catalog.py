@@ -6,15 +6,18 @@ labels and buckets, so existing dashboards and alerts still work. The rest start
 
 import contextlib
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
 
 from agent.addresses import Family
+from agent.conditions import Cases, Condition
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.proxy.cluster.objects import REQUIRED_KINDS, Kind
 from agent.proxy.cluster.source import WatchEndReason
 from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 from agent.proxy.sync.events import Synced, SyncFailed
 from agent.proxy.sync.family_syncer import RuleStatistics
+from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.metrics.metric_set import MetricSet
 
 _KINDS = tuple(kind.value for kind in REQUIRED_KINDS)
@@ -55,6 +58,8 @@ class Metrics(MetricSet):
     ) -> None:
         super().__init__()
         self._families = tuple(family.value for family in families)
+        #: Returns a condition's cases, for the gauges that follow from them. The reporter sets it.
+        self.read_cases: Callable[[Condition, Family], Cases] = lambda _condition, _family: {}
         self._declare_failures(failure_metrics)
         self._declare_syncs()
         self._declare_changes()
@@ -157,6 +162,18 @@ class Metrics(MetricSet):
 
     # Declarations --------------------------------------------------------------------------
 
+    def _condition_gauge(
+        self, name: str, text: str, *conditions: Condition, measure: Callable[[Any], int] = len
+    ) -> None:
+        """Declare a gauge that measures each IP family's list of cases at each scrape."""
+
+        def read(family: Family) -> int:
+            found = (self.read_cases(condition, family) for condition in conditions)
+            return measure([case for cases in found for case in cases.values()])
+
+        gauge = self._scraped_gauge(name, text, ("ip_family",))
+        gauge.read_from(lambda: {(each,): read(Family(each)) for each in self._families})
+
     def _declare_syncs(self) -> None:
         self.sync_duration = self._histogram(
             "kubeproxy_sync_proxy_rules_duration_seconds",
@@ -254,20 +271,21 @@ class Metrics(MetricSet):
             "Duration of an iptables-restore or nft run in seconds.",
             ip_family=self._families,
         )
-        self.quarantined_services = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_quarantined_services",
             "Number of Services that are quarantined because the kernel rejected their rules.",
-            ("ip_family",),
+            ProxyCondition.SERVICES_QUARANTINED,
         )
-        self.oversized_services = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_oversized_services",
             "Number of Services that exceed a size limit and are only partially served.",
-            ("ip_family",),
+            ProxyCondition.SERVICES_OVERSIZED,
         )
-        self.unreachable_from_pods = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_unreachable_local_services",
             "Number of Services with externalTrafficPolicy: Local while pods are not recognized.",
-            ("ip_family",),
+            ProxyCondition.PODS_UNRECOGNIZED,
+            measure=lambda cases: sum(case["count"] for case in cases),
         )
 
     def _declare_audits(self) -> None:
@@ -283,15 +301,17 @@ class Metrics(MetricSet):
             "Total number of differences that polls and audits found in the kernel's rules.",
             ip_family=self._families,
         )
-        self.kernel_problems = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_kernel_problems",
             "Number of kernel settings and missing routes that affect connections to Services.",
-            ("ip_family",),
+            ProxyCondition.KERNEL_PROBLEM,
         )
-        self.rules_contested = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_rules_contested",
             "1 while another program keeps changing onenth's rules, otherwise 0.",
-            ("ip_family",),
+            ProxyCondition.RULES_CONTESTED,
+            ProxyCondition.KUBE_PROXY_RUNNING,
+            measure=any,
         )
 
     def _declare_conntrack(self) -> None:
@@ -320,15 +340,18 @@ class Metrics(MetricSet):
         )
 
     def _declare_failover(self) -> None:
-        self.failover_available = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_failover_available",
             "0 while the failover table cannot be written, otherwise 1.",
-            ("ip_family",),
+            FailoverCondition.UNAVAILABLE,
+            ProxyCondition.FAILOVER_TABLE_LEFT,
+            measure=lambda cases: not cases,
         )
-        self.failover_full_sets = self._scraped_gauge(
+        self._condition_gauge(
             "onenth_failover_full_sets",
             "Number of full sets that left a connection without failover in the last minute.",
-            ("ip_family",),
+            FailoverCondition.SETS_FULL,
+            measure=lambda cases: sum(len(case["sets"]) for case in cases),
         )
         self.failover_retries = self._scraped_counter(
             "onenth_failover_retries_total",

@@ -25,7 +25,6 @@ from agent.report.health.agent_health import HealthState
 from agent.report.http.http_server import Listener
 from agent.report.journal import Journal
 from agent.report.metrics.catalog import Metrics
-from agent.report.metrics.condition_gauges import derive_gauges
 from agent.report.reporters.failover_reporter import FailoverReporter
 from agent.report.reporters.failure_reporter import FailureReporter
 from agent.report.reporters.node_reporter import NodeReporter
@@ -92,7 +91,7 @@ class Reporter:
         self._failover = FailoverReporter(self.failover, outputs, self.health.monotonic)
 
         self.metrics.conditions.read_from(self._measure_conditions)
-        derive_gauges(self.metrics, self._conditions, self._statuses, self._lock)
+        self.metrics.read_cases = self._conditions.cases
         self.metrics.service_failures.read_from(self._measure_failures)
         for family in self._statuses:
             # Left at 0, this timestamp would suggest that the last sync was in 1970.
