@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 class FailoverComponents:
     """Owns the failover components, and updates them as the Service rules change.
 
-    Implements the ``Failover`` protocol in ``agent.daemon.failover``, at any level but ``none``.
+    At the level ``none``, ``agent.daemon.failover.NoFailover`` stands in for this class.
 
     Args:
         client: Looks up the IPs of other nodes. None if they come from ``set_nodes`` instead.
@@ -157,7 +157,8 @@ class FailoverComponents:
     def step(self) -> None:
         """Do the next batch of work on the failover tables: updating or repairing them.
 
-        If work remains, wake the main loop so that it calls this again without waiting.
+        Between syncs, the main loop calls this twice a second. If work remains, wake the main loop
+        so that it calls this again without waiting.
         """
         self._removed.expire()
         for syncer in self._syncers.values():
@@ -186,7 +187,10 @@ class FailoverComponents:
         return self._syncers[family]
 
     def fast_open_connections(self, family: Family) -> Collection[SetKey]:
-        """Return the TCP Fast Open connections whose SYN carried data and has had no reply yet."""
+        """Return the TCP Fast Open connections whose SYN carried data and has had no reply yet.
+
+        Thread-safe.
+        """
         return fast_open_connections(family)
 
     def _update_workers(self, event: DestinationsChanged) -> None:

@@ -10,7 +10,6 @@ Any method that writes can raise KernelError, which ``agent.failover.table.synce
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, islice
-from typing import Protocol
 
 from agent.failover.table import alternates, sets
 from agent.failover.table.elements import (
@@ -19,6 +18,7 @@ from agent.failover.table.elements import (
     service_elements,
     stale_alternates,
 )
+from agent.failover.table.kernel_protocol import TableKernel
 from agent.failover.table.sets import Element, SetKey
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
@@ -32,13 +32,6 @@ _SERVICES_PER_STEP = 200
 HOLD_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
 
 
-class ElementKernel(Protocol):
-    """Write access to the failover table's sets and maps in the kernel."""
-
-    def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
-        """Delete ``removed`` first, then add ``added``. Raises KernelError on failure."""
-
-
 class ElementSyncer:
     """Incrementally updates the elements of one IP family's failover table.
 
@@ -46,7 +39,7 @@ class ElementSyncer:
     until ``forget_table``. At other times, it just keeps track of changes to Services.
     """
 
-    def __init__(self, kernel: ElementKernel, clock: Callable[[], float]) -> None:
+    def __init__(self, kernel: TableKernel, clock: Callable[[], float]) -> None:
         self._kernel = kernel
         self._clock = clock
         self._destinations = Destinations()

@@ -1,16 +1,15 @@
 """The kernel operations that it takes to write and audit the ``onenth-failover`` table."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Protocol
 
 from agent.addresses import Family
-from agent.failover.table.element_syncer import ElementKernel
 from agent.failover.table.sets import Element
 from agent.linux.nftables_outline import TableOutline
 from agent.proxy.sync.drift import Commits
 
 
-class TableKernel(ElementKernel, Protocol):
+class TableKernel(Protocol):
     """Kernel I/O for one IP family's failover table. Methods raise KernelError on failure."""
 
     @property
@@ -39,6 +38,9 @@ class TableKernel(ElementKernel, Protocol):
             MissingFeatureError: The kernel rejected a feature that failover can run without.
             KernelError: The transaction failed for any other reason.
         """
+
+    def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
+        """Delete ``removed`` first, then add ``added``."""
 
     def delete_alternates(self) -> None:
         """Flush the maps that hold the alternates, if they exist."""

@@ -1,4 +1,4 @@
-"""Access to the ``onenth-failover`` nftables table, of which there is one per IP family.
+"""Read the ``onenth-failover`` nftables table, of which there is one per IP family.
 
 ``table.nft`` describes the table's sets. Unless noted otherwise, everything here raises
 KernelError if a netlink request fails, and treats a missing set as empty.
@@ -24,19 +24,10 @@ def read_template() -> str:
 
 
 class FailoverTable:
-    """Reads or deletes one IP family's failover table."""
+    """Reads the static sets of one IP family's failover table."""
 
     def __init__(self, family: Family) -> None:
         self.family = family
-
-    def exists(self) -> bool:
-        """Return whether the table exists. On a kernel without nftables, this is False."""
-        return nftables_netlink.has_table(self.family, FAILOVER_TABLE)
-
-    def delete(self) -> None:
-        """Delete the table and everything in it. Does nothing if it doesn't exist."""
-        if self.exists():
-            nftables_netlink.delete_table(self.family, FAILOVER_TABLE)
 
     def elements(self) -> set[Element]:
         """Return the elements of all static sets: those filled by the agent, not by rules."""

@@ -93,9 +93,14 @@ class TableWriter(FailoverTable):
 
     def delete_alternates(self) -> None:
         """Flush the maps of alternates (the endpoints that retries are sent to), if they exist."""
-        if self.exists():
+        if nftables_netlink.has_table(self.family, FAILOVER_TABLE):
             names = sets.ALTERNATE_MAPS & nftables_netlink.set_names(self.family, FAILOVER_TABLE)
             self._commit(self._set(name).flushing() for name in names)
+
+    def delete(self) -> None:
+        """Delete the table and everything in it. Does nothing if it doesn't exist."""
+        if nftables_netlink.has_table(self.family, FAILOVER_TABLE):
+            nftables_netlink.delete_table(self.family, FAILOVER_TABLE)
 
     def overflows(self) -> dict[str, int]:
         """Return how many inserts failed for lack of space in each set that counts them."""
