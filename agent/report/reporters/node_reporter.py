@@ -30,7 +30,8 @@ class NodeReporter:
                 self._node_changed(info)
             case events.NodeConfigChanged(view):
                 self._out.statuses[view.family].set_node(view)
-                self._out.record(log.info, "node settings", **msgspec.to_builtins(view))
+                settings = msgspec.to_builtins(view) | {"failover": str(view.failover)}
+                self._out.record(log.info, "node settings", **settings)
             case events.ConflictChanged():
                 self._conflict_changed(event)
             case events.LeftoversRemoved(family, names):
