@@ -52,11 +52,7 @@ class TableReplacer:
     def _start_nft(self) -> None:
         self.timeouts = self._kernel.timeouts()
         commands = rules.replace_table(
-            self._kernel.template,
-            self.node,
-            self.timeouts,
-            service_cidrs=self.node.service_cidrs,
-            missing=self.missing,
+            self._kernel.template, self.node, self.timeouts, missing=self.missing
         )
         self.comments = rules.rule_comments(commands)
         self.base_chains = rules.base_chains(commands)

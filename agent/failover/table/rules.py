@@ -50,7 +50,6 @@ def replace_table(
     node: NodeConfig,
     timeouts: Mapping[str, int],
     *,
-    service_cidrs: Collection[str] = (),
     missing: Collection[Feature] = (),
 ) -> str:
     """Return an ``nft --file`` script that creates or replaces the table, with all sets empty.
@@ -60,7 +59,6 @@ def replace_table(
         node: The IP family and settings. Its failover level must be above ``none``.
         timeouts: The node's TCP conntrack timeouts in seconds, keyed by state as in the sysctl
             names, such as ``close_wait``.
-        service_cidrs: The ranges of cluster IPs, if the agent watches them.
         missing: The optional features that this kernel doesn't have.
 
     Raises:
@@ -70,7 +68,7 @@ def replace_table(
         "ipv4": node.family is Family.V4,
         "ipv6": node.family is Family.V6,
         "node-out": node.lets_node_out,
-        "service-cidrs": bool(service_cidrs),
+        "service-cidrs": bool(node.service_cidrs),
         "eject": node.failover >= FailoverLevel.EJECT,
         "timeouts": Feature.TIMEOUTS not in missing,
         "reject": Feature.REJECT not in missing,
@@ -84,7 +82,7 @@ def replace_table(
         ),
         "PROBE_PRIORITY": f"{PROBE_PRIORITY >> 16:x}:{PROBE_PRIORITY & 0xFFFF:x}",
         "RESET_TRIGGER_SEQUENCE": str(RESET_TRIGGER_SEQUENCE),
-        "SERVICE_CIDRS": ", ".join(service_cidrs),
+        "SERVICE_CIDRS": ", ".join(node.service_cidrs),
     }
     lines = _expand_names(_select_by_tag(_statements(template), tags), names)
     body = re.sub(r"\bip\b", node.family.nft_name, "".join(f"  {line}\n" for line in lines))

@@ -9,6 +9,7 @@ import yaml
 from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
+from tests.support.objects import service_cidr
 
 WEB: dict[str, Any] = {
     "apiVersion": "v1",
@@ -176,3 +177,12 @@ def test_the_failover_table_has_loopback_only_if_node_ports_are_open_there(
 
     assert result.exit_code == 0
     assert ("127.0.0.1" in result.stdout) is is_open
+
+
+def test_the_failover_table_has_the_service_cidrs_that_the_agent_would_watch(tmp_path):
+    manifest = write(tmp_path / "web.yaml", WEB, service_cidr("kubernetes", "10.96.0.0/16"))
+    flags = [f"--manifests={manifest}", "--proxy-mode=nftables", "--node-name=n"]
+
+    result = CliRunner().invoke(cli, ["render", "--failover-table", *flags])
+
+    assert "10.96.0.0/16" in result.stdout
