@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from agent.cli.main import main
-from agent.failover.table.syncer import TableSyncer
+from agent.failover.table.auditor import TableAuditor
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
 from agent.proxy.sync.drift import Drift
@@ -40,5 +40,5 @@ if __name__ == "__main__":
         mock.patch.multiple(
             kind, poll=lambda _: [], audit=lambda _: iter(()), audit_all=audit_all
         ).start()
-    mock.patch.object(TableSyncer, "_check_for_drift", return_value=None).start()
+    mock.patch.object(TableAuditor, "check", return_value=None).start()
     main()
