@@ -99,7 +99,9 @@ class NodeEvent(msgspec.Struct, frozen=True):
         return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 
 
-class _Pending(NamedTuple):
+class PendingEvent(NamedTuple):
+    """An Event that waits for its turn."""
+
     event: NodeEvent
     queued_at: float  # monotonic
     observed: dt.datetime
@@ -109,12 +111,12 @@ class _Pending(NamedTuple):
 class _Queue:
     """The unsent Events of one kind, by topic. The next turn is at ``start + share * spread``."""
 
-    pending: dict[str, _Pending] = field(default_factory=dict)
+    pending: dict[str, PendingEvent] = field(default_factory=dict)
     start: float = 0.0
     share: float = 0.0
     limited_until: float = -math.inf
 
-    def keep(self, is_wanted: Callable[[_Pending], bool]) -> None:
+    def keep(self, is_wanted: Callable[[PendingEvent], bool]) -> None:
         self.pending = {topic: each for topic, each in self.pending.items() if is_wanted(each)}
 
 
@@ -133,7 +135,7 @@ class EventRecorder:
         self._count_nodes_at = 0.0
         #: The time and namespace of each Event sent in the current window, by its identity.
         self._sent: dict[str, tuple[float, str]] = {}
-        self._failed: dict[str, _Pending] = {}
+        self._failed: dict[str, PendingEvent] = {}
         self._retry_at = 0.0
         #: The namespaces that got a 403. Retries wait until one of them accepts a new Event.
         self._denied_in: set[str] = set()
@@ -149,7 +151,7 @@ class EventRecorder:
             sent = self._sent.get(event.identity)
             if not sent or now - sent[0] >= _WINDOW_SECONDS:
                 self._failed.pop(event.topic, None)
-                self._queue_for(event).pending[event.topic] = _Pending(
+                self._queue_for(event).pending[event.topic] = PendingEvent(
                     event, now, dt.datetime.now(dt.UTC)
                 )
 
@@ -188,7 +190,7 @@ class EventRecorder:
 
     def _take(
         self, queue: _Queue, is_current: Callable[[NodeEvent], bool], now: float
-    ) -> _Pending | None:
+    ) -> PendingEvent | None:
         """Remove and return a queue's next Event, or return None if it has to wait."""
         spread = self._turn_seconds + _MIN_SPREAD_SECONDS
         if not queue.pending or now < max(queue.start + queue.share * spread, queue.limited_until):
@@ -220,7 +222,7 @@ class EventRecorder:
         queue.keep(lambda each: each.event.is_lasting or each.queued_at >= oldest)
         return chosen
 
-    def _send(self, client: Client, pending: _Pending) -> None:
+    def _send(self, client: Client, pending: PendingEvent) -> None:
         event = pending.event
         body = make_event(event, self._node_name, pending.observed)
         try:
@@ -235,7 +237,7 @@ class EventRecorder:
             if event.namespace in self._denied_in:
                 self._denied_in.clear()
 
-    def _note_failure(self, pending: _Pending, status: int, error: ApiError) -> None:
+    def _note_failure(self, pending: PendingEvent, status: int, error: ApiError) -> None:
         event, is_denied = pending.event, status == HTTPStatus.FORBIDDEN
         with self._lock:
             # A denial may never be lifted, and incidents would pile up in the meantime.

@@ -11,7 +11,7 @@ from typing import Any
 
 from agent.errors import ReadError, RestoreError
 from agent.failover.ejection import state_machine
-from agent.failover.table.syncer import TableSyncer
+from agent.failover.table.auditor import TableAuditor
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.cluster import api_source, client
 from agent.proxy.cluster.source import ListReplaced, Upserted
@@ -115,7 +115,7 @@ def _hides_conflicts() -> None:
 
 def _forgets_to_repair_failover() -> None:
     """Disable drift detection for the ``onenth-failover`` nftables table."""
-    _replace(TableSyncer, "_check_for_drift", lambda _self: None)
+    _replace(TableAuditor, "check", lambda _self: None)
 
 
 def _never_restores_nodes() -> None:

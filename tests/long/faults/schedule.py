@@ -9,14 +9,17 @@ import dataclasses
 import enum
 import random
 from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 from agent.proxy.config.settings import MODE_ALGORITHMS
 from agent.proxy.iptables.rules.ruleset import Layout
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
-from tests.long.faults.run import Run
 from tests.support.netns.running import BACKENDS, NFTABLES
 
-ChangeType = Callable[[Run, random.Random], Iterator[None]]
+if TYPE_CHECKING:  # it imports this module
+    from tests.long.faults.run import Run
+
+type ChangeType = Callable[[Run, random.Random], Iterator[None]]
 
 #: ``legacy`` and ``nft`` (the iptables backends), plus ``nftables``, which selects nftables mode.
 ALL_BACKENDS = (*BACKENDS, NFTABLES)

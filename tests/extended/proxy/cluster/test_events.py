@@ -12,7 +12,7 @@ import yaml
 
 from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.proxy.cluster.client import make_client
-from agent.proxy.cluster.event_recorder import EventRecorder, NodeEvent, _Pending
+from agent.proxy.cluster.event_recorder import EventRecorder, NodeEvent, PendingEvent
 from agent.proxy.cluster.objects import Key
 from tests.support import programs
 from tests.support.netns.running import RunningAgent
@@ -53,7 +53,9 @@ def send(api: RealApiServer, user: User, name: str, *events: NodeEvent) -> None:
     client = make_client(str(api.kubeconfig(user)))
     recorder = EventRecorder(client, name)
     for event in events:
-        api.namespace.call(recorder._send, client, _Pending(event, 0.0, dt.datetime.now(dt.UTC)))
+        api.namespace.call(
+            recorder._send, client, PendingEvent(event, 0.0, dt.datetime.now(dt.UTC))
+        )
 
 
 def test_kubectl_describe_shows_each_problem_of_each_incarnation(
