@@ -113,8 +113,11 @@ class NftSet(NamedTuple):
                 yield Entry(key, element.ttl, element.packets)
 
     def expirations(self, channel: NetlinkSocket, keys: Sequence[SetKey]) -> dict[SetKey, float]:
-        """Look up the given keys, and map each element found to the seconds until it expires."""
-        packed = (_pack(FAMILIES[self.family], key) for key in keys)
+        """Look up the given keys, and map each element found to the seconds until it expires.
+
+        A key may be a whole map element, whose value is ignored.
+        """
+        packed = (_pack(FAMILIES[self.family], key[: len(self.fields)]) for key in keys)
         elements = find_elements(channel, self.family, self.table, self.name, packed)
         return {self._unpack(element): element.ttl for element in elements}
 

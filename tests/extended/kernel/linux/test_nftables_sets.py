@@ -62,6 +62,7 @@ def test_value_in_a_map_is_replaced_and_flushed(
         commit(channel, Family.V4, "t", [*elements.deleting([old]), *elements.adding([new])])
         assert listed in namespace.run(["nft", "list ruleset"]).stdout
         assert elements.read(channel).keys() == {new}
+        assert elements.expirations(channel, [new]).keys() == {new}
         commit(channel, Family.V4, "t", [elements.flushing()])
         assert elements.read(channel) == {}
 
