@@ -163,7 +163,7 @@ def test_successful_result_says_what_was_not_checked(node: Node) -> None:
     assert connected[-1].startswith("Not checked: DNS, rules inside pods")
 
 
-def test_connect_opens_at_most_ten_connections_and_sends_no_data(node: Node) -> None:
+def test_connect_opens_one_connection_per_endpoint_and_sends_no_data(node: Node) -> None:
     """All 30 endpoints are routed to one socket, so that the test can count the connections."""
     pod = node.testbed.pods[0].namespace
     pod.run(["ip", "route", "add", "local", "10.65.0.0/24", "dev", "lo"])
@@ -173,7 +173,7 @@ def test_connect_opens_at_most_ten_connections_and_sends_no_data(node: Node) -> 
     with pod.call(socket.create_server, ("", PORT)) as server:
         output = node.onenth("explain", WEB, "--connect").stdout
         server.settimeout(0)
-        for _ in range(10):
+        for _ in range(30):
             with server.accept()[0] as connection:
                 assert connection.recv(1) == b""
         with pytest.raises(BlockingIOError):

@@ -33,7 +33,12 @@ class Cluster(FailoverCluster):
         # This comes after the agent's start, so that the table has to follow a change.
         self.api.put(objects.service_cidr("kubernetes", *SERVICE_CIDRS))
         if self._backend == NFTABLES:
-            until(lambda: len(self.agent.logged("failover table was modified, restoring it")) == 2)
+            for family, cidr in zip(("ip", "ip6"), SERVICE_CIDRS, strict=True):
+                until(functools.partial(self._table_has, family, cidr))
+            self.agent.wait_ready()
+
+    def _table_has(self, family: str, text: str) -> bool:
+        return text in self.node.run(["nft", f"list table {family} onenth-failover"]).stdout
 
     def listed(self, service: Service | str) -> dict[str, Any]:
         """Return the entries for a Service or an unallocated IP, by reason."""

@@ -26,8 +26,8 @@ LOCAL = 31500
 REMOTE = 31501
 METHODS = ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "TRACE", "PROPFIND")
 #: Headers that depend on the time of the request or on keep-alive. Content-Length is among them
-#: because the timestamps in a body vary in length.
-UNCOMPARED_HEADERS = {"Date", "Content-Length", "Connection"}
+#: because the timestamps in a body vary in length. Server is a documented difference.
+UNCOMPARED_HEADERS = {"Date", "Content-Length", "Connection", "Server"}
 TIMESTAMP = re.compile(rb"\d{4}-\d\d-\d\dT[\d:.]+(Z|[-+]\d\d:\d\d)")
 
 

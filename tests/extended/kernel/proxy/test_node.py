@@ -82,7 +82,7 @@ def node_port_rules(agent: RunningAgent, family: str = "IPv4") -> list[str]:
 def test_node_ports_track_interface_addresses(host: Host, backend: str) -> None:
     """Node ports are served on the local IPs in ``--nodeport-addresses``, as those come and go.
 
-    An IPv4 CIDR doesn't restrict IPv6.
+    An IPv4 CIDR by itself closes IPv6.
     """
     put_node_port_service(host)
     host.namespace.run(["ip", "address", "add", "198.51.100.1/24", "dev", "lo"])
@@ -102,9 +102,7 @@ def test_node_ports_track_interface_addresses(host: Host, backend: str) -> None:
     until(lambda: destinations() == ["192.0.2.77/32"], what=agent.recent_log)
 
     assert at_start == ["192.0.2.10/32"]
-    assert len(other_family) == 1  # with no IPv6 CIDR, one rule matches all local IPs but ::1
-    assert "! -d ::1/128" in other_family[0]
-    assert "--dst-type LOCAL" in other_family[0]
+    assert other_family == []
 
 
 def test_primary_node_port_addresses_track_the_node_object(host: Host) -> None:
