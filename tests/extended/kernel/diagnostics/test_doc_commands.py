@@ -31,9 +31,6 @@ PLACEHOLDERS = {
     "$(kubectl get service web -o jsonpath='{.spec.clusterIP}')": "10.96.0.2",
     "kubectl get svc,endpointslices -Ao json": "cat manifests/all.json",
 }
-#: Routes (CIDR to gateway) to the endpoints of a dummy Service, which the test cluster uses to tell
-#: when the agent has synced. Without these routes, ``onenth verify`` reports unroutable endpoints.
-OTHER_NODE_ROUTES = {"10.64.255.0/24": "192.168.0.3", "fd00:10:64:255::/64": "2001:db8::3"}
 COMMAND_LINES = sorted({in_pod(command) for command in COMMANDS if is_run(command)})
 
 
@@ -43,8 +40,6 @@ class Node:
     def __init__(self, cluster: SmallCluster, directory: Path) -> None:
         self.cluster = cluster
         self.directory = directory
-        for pods_of_other_node, gateway in OTHER_NODE_ROUTES.items():
-            cluster.testbed.node.run(["ip", "route", "add", pods_of_other_node, "via", gateway])
         items = [builders.node("192.168.0.2")]
         for namespace, ip, node_port in (("shop", "10.96.0.1", 30080), ("default", "10.96.0.2", 0)):
             port = builders.port(name="http", node_port=node_port)
@@ -58,6 +53,9 @@ class Node:
                 obj["metadata"]["namespace"] = namespace
             items += objects
         cluster.put(*items)
+        # The test cluster's dummy Service has no real pods, which ``onenth verify`` would report.
+        cluster.api.delete("Service", "marker")
+        until(lambda: not any("marker" in str(cluster.agent.tables(f)) for f in builders.FAMILIES))
         kubeconfig = write_kubeconfig(directory / "kubeconfig", cluster.api).read_text("utf-8")
         proxy = (ROOT / "tests/data/kubeadm-1.36.yaml").read_text("utf-8")
         files = {
