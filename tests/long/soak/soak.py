@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import functools
 import random
+import re
 import socket
 import sys
 import tempfile
@@ -23,7 +24,14 @@ from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.settings import node_settings
 from agent.proxy.state.model import Algorithm
-from tests.long.faults.oracle import Oracle, Settings, differences, failover_table, own_rules
+from tests.long.faults.oracle import (
+    Oracle,
+    Settings,
+    Tables,
+    differences,
+    failover_table,
+    own_rules,
+)
 from tests.long.soak import slope, vitals
 from tests.long.soak.churn import ALL_ADDRESSES, ALL_CIDRS, Churn
 from tests.support.fakes.handler import Watch
@@ -37,6 +45,7 @@ _MB = 1024 * 1024
 #: a while even after ``Soak._warm_up``.
 _WARM_UP_FRACTION = 0.2
 _READINGS = 400
+_MAP_NUMBER = re.compile(r"(?<![\w-])map-\d+")
 _CLIENTS = "198.18.0."
 #: ``Soak._warm_up`` runs ``_RELISTS`` rounds. Each round makes ``_CHANGES`` cluster changes, and
 #: then forces the agent to relist all objects.
@@ -328,9 +337,22 @@ class Soak:
             failover = oracle.expected_failover(settings, self._host.api)
         lines = []
         for family in Family:
-            lines += differences(rules[family], own_rules(self._agent.tables(family.value)))
+            actual = own_rules(self._agent.tables(family.value))
+            lines += differences(_merge_maps(rules[family]), _merge_maps(actual))
             lines += differences(failover[family], failover_table(namespace, family))
         return "\n".join(lines)[:3000]
+
+
+def _merge_maps(tables: Tables) -> Tables:
+    """Treat the numbered endpoint maps as one, since a port's number depends on earlier changes."""
+    merged: Tables = {table: {} for table in tables}
+    for table, objects in tables.items():
+        for name, lines in objects.items():
+            combined = merged[table].setdefault(_MAP_NUMBER.sub("", name), [])
+            combined += (_MAP_NUMBER.sub("", line) for line in lines)
+            if _MAP_NUMBER.match(name):
+                combined.sort()
+    return merged
 
 
 def _enable_routing(namespace: Namespace) -> None:
