@@ -45,7 +45,7 @@ _MB = 1024 * 1024
 #: a while even after ``Soak._warm_up``.
 _WARM_UP_FRACTION = 0.2
 _READINGS = 400
-_MAP_NUMBER = re.compile(r"(?<![\w-])map-\d+")
+_MAP_NUMBER = re.compile(r"map-\d+")  # also part of the names of the chains that use the map
 _CLIENTS = "198.18.0."
 #: ``Soak._warm_up`` runs ``_RELISTS`` rounds. Each round makes ``_CHANGES`` cluster changes, and
 #: then forces the agent to relist all objects.
