@@ -23,7 +23,12 @@ from tests.support.deploy.guides import Section
 from tests.support.paths import ROOT
 
 #: These are test runs in their own right, and take too long to repeat.
-LONG_RUNS = ("make bench", "make conformance", "make fuzz SEED=170 BACKEND=nft")
+LONG_RUNS = (
+    "make bench",
+    "make conformance",
+    "make fuzz SEED=170 BACKEND=nft",
+    "make soak FAILING=1 BACKEND=nftables",
+)
 
 
 def test_each_documented_command_is_run_by_a_test() -> None:
