@@ -6,6 +6,7 @@ modes, the measured time includes compiling the rules.
 """
 
 import itertools
+import time
 from collections.abc import Iterable, Iterator, Sequence
 
 from agent.proxy.iptables.kernel.backend_choice import Backend
@@ -19,6 +20,7 @@ from bench.harness.scale import Scale
 from bench.harness.timing import median, median_ratio, run_interleaved, time_call
 
 _MS_PER_SECOND = 1000.0
+_LISTING_POLL_SECONDS = 0.05
 
 
 class Node:
@@ -98,12 +100,23 @@ def _changes(scale: Scale, size: str) -> Iterator[Figure]:
         min_speedup = scale.of(limits.NFTABLES_CHANGE_SPEEDUP_FIXED, limits.NFTABLES_CHANGE_SPEEDUP)
         yield from _compare_with_baselines(f"one endpoint, {size}", samples, min_speedup)
 
-        # Only the last audit of a round counts the rules and elements.
+        # Only the last audit of a round compares the rules and elements.
         audits = [
-            testbed.call(time_call, lambda: list(writer.audit()))[1].cpu * _MS_PER_SECOND
+            testbed.call(_longest_audit_slice, writer)
             for _ in range(scale.services // sample_size(scale.services) + 1)
         ]
-        yield Figure(f"slowest audit of a round, {size}", max(audits), "ms")
+        yield Figure(f"longest slice of a round of audits, {size}", max(audits), "ms")
+
+
+def _longest_audit_slice(writer: FamilySyncer) -> float:
+    """Run an audit, and return the most CPU milliseconds for which it would hold up a sync."""
+    marks = [time.thread_time()]
+    for drift in writer.audit():
+        marks.append(time.thread_time())
+        if drift is None:  # nft is still listing the table
+            time.sleep(_LISTING_POLL_SECONDS)
+    marks.append(time.thread_time())
+    return max(end - start for start, end in itertools.pairwise(marks)) * _MS_PER_SECOND
 
 
 def _growth(scale: Scale) -> Figure:
