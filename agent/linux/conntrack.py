@@ -102,21 +102,16 @@ _DST_NAT = 0x20
 #: For each protocol, its CTA_PROTOINFO_* attribute type and the number of its ESTABLISHED state
 #: (linux/netfilter/nf_conntrack_tcp.h, nf_conntrack_sctp.h).
 _PROTOINFO_AND_ESTABLISHED = {"tcp": (1, 3), "sctp": (3, 4)}
-_TCP_STATES = dict(
-    enumerate(
-        (
-            "syn_sent",
-            "syn_recv",
-            "established",
-            "fin_wait",
-            "close_wait",
-            "last_ack",
-            "time_wait",
-            "close",
-        ),
-        start=1,
-    )
-)
+_TCP_STATES = {
+    1: "syn_sent",
+    2: "syn_recv",
+    3: "established",
+    4: "fin_wait",
+    5: "close_wait",
+    6: "last_ack",
+    7: "time_wait",
+    8: "close",
+}
 _STATUS_HEADER = struct.pack("=HH", 8, _STATUS)
 _TIMEOUT_HEADER = struct.pack("=HH", 8, _TIMEOUT)
 #: For each protocol, the bytes that precede its state in a message, and the states' names.

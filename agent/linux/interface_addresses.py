@@ -4,14 +4,13 @@ Addresses are listed with our own netlink client. They are polled every second, 
 too slow to decode one for every pod's veth. The message format is defined in ``linux/if_addr.h``.
 """
 
-import errno
 import socket
 import struct
 import sys
 from typing import NamedTuple
 
 from agent.addresses import canonical_addresses
-from agent.errors import error_from_errno
+from agent.errors import as_kernel_error
 from agent.linux.netlink import (
     HEADER_SIZE,
     NetlinkSocket,
@@ -45,10 +44,8 @@ class InterfaceAddress(NamedTuple):
 
 def interface_names() -> dict[int, str]:
     """Map the index of each interface to its name. Raises KernelError on failure."""
-    try:
+    with as_kernel_error("listing interfaces"):
         return dict(socket.if_nameindex())
-    except OSError as error:
-        raise error_from_errno("listing interfaces", error.errno or errno.EIO) from error
 
 
 def has_interface(name: str) -> bool:

@@ -16,7 +16,6 @@ import contextlib
 import errno
 import math
 import socket
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
@@ -277,7 +276,7 @@ def set_names(family: Family, table: str, *, anonymous: bool = False) -> set[str
         if error.number != errno.ENOENT:
             raise
         return set()
-    names = {values(message)[_SET_NAME].rstrip(b"\0").decode() for message in messages(data)}
+    names = {decode_string(values(message)[_SET_NAME]) for message in messages(data)}
     return {name for name in names if anonymous or not name.startswith("__")}
 
 
@@ -454,31 +453,23 @@ def delete_table(family: Family, table: str) -> None:
         channel.commit(action, FAMILIES[family], [(_DELETE_TABLE, string(_TABLE_NAME, table))])
 
 
-def rule_counts(family: Family, table: str) -> Counter[str]:
-    """Count the rules in each of a table's chains."""
-    chains = {rule[_RULE_HANDLE]: rule[_RULE_CHAIN] for rule in _dump_rules(family, table)}
-    return Counter(map(decode_string, chains.values()))
-
-
 def rule_comments(family: Family, table: str) -> dict[str, list[str]]:
     """Map each nonempty chain to its rules' comments, in order, with "" for an uncommented rule.
 
     This reads every rule, so use it only for small tables.
     """
-    comments: dict[str, list[str]] = {}
-    for rule in {rule[_RULE_HANDLE]: rule for rule in _dump_rules(family, table)}.values():
-        comment = _decode_comment(rule.get(_RULE_USERDATA, b""))
-        comments.setdefault(decode_string(rule[_RULE_CHAIN]), []).append(comment)
-    return comments
-
-
-def _dump_rules(family: Family, table: str) -> Iterator[dict[int, bytes]]:
-    """Yield each rule's attributes. A change during the dump can make a rule appear twice."""
     action = f"reading {family.value} {table}"
     body = string(_RULE_TABLE, table)
     with NetlinkSocket() as channel:
         data = channel.dump_despite_changes(action, FAMILIES[family], _GET_RULE, body)
-    return map(values, messages(data))
+
+    # A change during the dump can make a rule appear twice.
+    rules = {rule[_RULE_HANDLE]: rule for rule in map(values, messages(data))}
+    comments: dict[str, list[str]] = {}
+    for rule in rules.values():
+        comment = _decode_comment(rule.get(_RULE_USERDATA, b""))
+        comments.setdefault(decode_string(rule[_RULE_CHAIN]), []).append(comment)
+    return comments
 
 
 def existing_chains(family: Family, table: str, chains: Iterable[str]) -> set[str]:

@@ -4,13 +4,12 @@ pyroute2 runs its own asyncio event loop, so the calling thread must not already
 Requests go to the calling thread's network namespace.
 """
 
-import errno
 from collections.abc import Callable
 from typing import Any
 
 from pyroute2.netlink import exceptions
 
-from agent.errors import DumpInterruptedError, error_from_errno
+from agent.errors import DumpInterruptedError, as_kernel_error, error_from_errno
 from agent.linux.netlink import DUMP_ATTEMPTS
 
 
@@ -29,17 +28,10 @@ def query[Result](
     """
     for _ in range(DUMP_ATTEMPTS):
         try:
-            with open_socket() as sock:
+            with as_kernel_error(action), open_socket() as sock:
                 return read(sock)
         except exceptions.NetlinkDumpInterrupted:
             continue
         except exceptions.NetlinkError as error:
             raise error_from_errno(action, error.code) from error
-        except OSError as error:
-            raise error_from_errno(action, error.errno or errno.EIO) from error
     raise DumpInterruptedError(f"{action}: the table keeps changing during the dump")
-
-
-def as_text(name: str | bytes) -> str:
-    """Convert a string attribute to ``str``, escaping invalid UTF-8 that pyroute2 left as bytes."""
-    return name if isinstance(name, str) else name.decode(errors="backslashreplace")

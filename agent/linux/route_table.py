@@ -10,7 +10,6 @@ import socket
 from pathlib import Path
 
 from agent.addresses import Family, Route, canonical_addresses
-from agent.linux.pyroute2_query import as_text
 
 _ROUTES = {Family.V4: "net/route", Family.V6: "net/ipv6_route"}
 #: Flags of IPv6 routes that forward nothing: RTF_LOCAL, RTF_ANYCAST and RTF_REJECT.
@@ -36,7 +35,7 @@ def read_routes(process: Path, family: Family) -> list[Route]:
         OSError: The process's route file is missing or unreadable.
     """
     lines = (process / _ROUTES[family]).read_bytes().splitlines()
-    rows = [list(map(as_text, line.split())) for line in lines]
+    rows = [[field.decode(errors="backslashreplace") for field in line.split()] for line in lines]
     if family is Family.V4:
         return [_ipv4_route(row) for row in rows[1:]]
     return [_ipv6_route(row) for row in rows if not int(row[8], 16) & _NOT_FORWARDING]

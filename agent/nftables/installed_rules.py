@@ -94,9 +94,10 @@ class NftablesRules:
 
     def has_loopback_guard(self) -> bool:
         """Return whether the guard table or the main one is active and has the guard's chains."""
+        chains = loopback_guard()
         return any(
             nftables_netlink.has_active_rules(Family.V4, table)
-            and loopback_guard().keys() <= nftables_netlink.rule_counts(Family.V4, table).keys()
+            and all(nftables_netlink.rule_expressions(Family.V4, table, name) for name in chains)
             for table in (GUARD_TABLE, TABLE)
         )
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
-from agent.linux.nftables_netlink import regular_chains, rule_counts, set_names
+from agent.linux.nftables_netlink import regular_chains, rule_comments, set_names
 from agent.proxy.state.model import TRACE_TABLE
 
 #: Each of these hooks has a checkpoint of the same name.
@@ -147,7 +147,7 @@ def undeclared_script(family: Family) -> str:
     lines = [f"delete chain {table} handle {n}" for name, n in chains if name not in declared]
     sets = filter(_PLAIN_NAME.fullmatch, set_names(family, TRACE_TABLE) - declared)
     lines += [f"delete set {table} {name}" for name in sets]
-    if not (lines or rule_counts(family, TRACE_TABLE).keys() - declared):
+    if not (lines or rule_comments(family, TRACE_TABLE).keys() - declared):
         return ""
     # Neither can be deleted while a rule refers to it.
     return "\n".join([f"flush table {table}", *declarations, *lines, ""])

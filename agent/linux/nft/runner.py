@@ -59,9 +59,9 @@ class NftRunner:
     KernelError.
     """
 
-    def __init__(self, runner: Runner, program: Path | None = None) -> None:
-        """Use the binary at ``program``, or search for nft, which may raise ToolMissingError."""
-        self.program = program or find_program()
+    def __init__(self, runner: Runner) -> None:
+        """Search for nft, and raise ToolMissingError if it is not installed."""
+        self.program = find_program()
         self._runner = runner
 
     def run(self, *arguments: str, stdin: str = "", timeout: float | None = None) -> ToolResult:

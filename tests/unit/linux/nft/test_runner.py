@@ -38,14 +38,15 @@ class FailingRunner:
     ],
 )
 def test_only_a_rejected_command_is_classified_as_an_input_error(
-    status: int, stderr: str, kind: str, advice: str
+    monkeypatch: pytest.MonkeyPatch, status: int, stderr: str, kind: str, advice: str
 ) -> None:
     """Resource shortages, crashes and unknown errors must not be blamed on a Service's rules.
 
     An input error can get a Service quarantined (left without rules). Whatever the kind of error,
     the message must give the cause or suggest a fix.
     """
-    nft = NftRunner(FailingRunner(status, stderr), Path("nft"))
+    monkeypatch.setattr("agent.linux.nft.runner.find", Path)
+    nft = NftRunner(FailingRunner(status, stderr))
     with pytest.raises(RestoreError, match=advice) as caught:
         nft.write("add table ip onenth\n", table="ip onenth")
 
