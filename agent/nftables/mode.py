@@ -6,20 +6,21 @@ marker for Calico (see ``kernel.calico``).
 """
 
 import functools
+import platform
 import time
 from collections.abc import Callable, Sequence
 
+from agent import logs
 from agent.addresses import Family
+from agent.errors import HostError, RestoreError
 from agent.linux.nft.runner import NftRunner, find_program, is_installed
-from agent.linux.nftables_netlink import read_counter
+from agent.linux.nftables_netlink import NO_NFTABLES_MESSAGE, is_missing, read_counter
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import Runner
 from agent.nftables.kernel import calico, program
 from agent.nftables.kernel.guard_table import write_guard_table
-from agent.nftables.rules.chains import (
-    TABLE,
-)
-from agent.nftables.rules.table_content import DesiredTable
+from agent.nftables.rules.chains import TABLE
+from agent.nftables.rules.table_content import DesiredTable, probe_commands
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.mode import Capabilities
 from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
@@ -54,8 +55,40 @@ class NftablesMode:
         return self.name
 
     def probe(self) -> Capabilities:
-        """Detect and log the usable IP families. Raises HostError if there are none."""
-        return program.probe(self._runner)
+        """Detect and log the usable IP families by running ``nft --check`` on a sample table.
+
+        Raises:
+            ToolMissingError: nft is not installed.
+            HostError: Neither IP family works.
+            KernelError: The check failed for a transient reason, and can be retried.
+        """
+        nft = NftRunner(self._runner)
+        if is_missing():
+            raise HostError(
+                f"cannot use nftables mode because {NO_NFTABLES_MESSAGE}: set mode to iptables"
+            )
+
+        version = nft.version()
+        missing: dict[Family, str] = {}
+        for family in Family:
+            try:
+                commands = probe_commands(NodeConfig(family, ""))
+                nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
+            except RestoreError as error:
+                if error.is_transient:
+                    raise
+                missing[family] = str(error)
+
+        if len(missing) == len(Family):
+            raise HostError(
+                f"cannot use nftables mode with nft {version} and Linux"
+                f" {platform.release()}: {missing[Family.V4]}. It requires Linux 5.13, and the nft"
+                " and kernel options listed in docs/compatibility.md."
+                " Check these requirements, or set mode to iptables"
+            )
+        families = [family.value for family in Family if family not in missing]
+        logs.get().info("nftables", version=version, path=str(nft.program), families=families)
+        return Capabilities(version=version, description=version, missing=missing)
 
     def write_loopback_guard(self) -> None:
         """Write the table that drops packets from other hosts to 127.0.0.0/8."""

@@ -1,20 +1,14 @@
-"""Read and write onenth's nftables table, and check that the node supports nftables mode.
+"""Read and write onenth's nftables table.
 
 Writes and full listings use the ``nft`` binary. Simpler queries use netlink directly.
 """
 
 import ipaddress
-import platform
 import sys
 from collections.abc import Iterable
 from concurrent.futures import Future
 
-from agent import logs
 from agent.addresses import PROTOCOL_NUMBERS, Family
-from agent.errors import (
-    HostError,
-    RestoreError,
-)
 from agent.linux import nftables_netlink
 from agent.linux.nft.runner import NftRunner
 from agent.linux.nftables_outline import TableOutline
@@ -23,52 +17,11 @@ from agent.linux.subprocess_runner import Runner, SubprocessRunner
 from agent.linux.worker import run_in_background
 from agent.nftables.kernel import calico
 from agent.nftables.rules.chains import AFFINITY_OVERFLOWS, TABLE, endpoint_maps
-from agent.nftables.rules.table_content import probe_commands
 from agent.nftables.sync.kernel_interface import ExistingTable
-from agent.proxy.mode import Capabilities
-from agent.proxy.state.model import NodeConfig
 
 #: The timeout for a listing in the background. nft starts over whenever anyone commits a change, so
 #: on a busy node it may never finish.
 _LISTING_TIMEOUT_SECONDS = 20.0
-
-
-def probe(runner: Runner) -> Capabilities:
-    """Detect and log the usable IP families by running ``nft --check`` on a sample table.
-
-    Raises:
-        ToolMissingError: nft is not installed.
-        HostError: Neither IP family works.
-        KernelError: The check failed for a transient reason, and can be retried.
-    """
-    nft = NftRunner(runner)
-    if nftables_netlink.is_missing():
-        raise HostError(
-            f"cannot use nftables mode because {nftables_netlink.NO_NFTABLES_MESSAGE}:"
-            " set mode to iptables"
-        )
-
-    version = nft.version()
-    missing: dict[Family, str] = {}
-    for family in Family:
-        try:
-            commands = probe_commands(NodeConfig(family, ""))
-            nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
-        except RestoreError as error:
-            if error.is_transient:
-                raise
-            missing[family] = str(error)
-
-    if len(missing) == len(Family):
-        raise HostError(
-            f"cannot use nftables mode with nft {version} and Linux"
-            f" {platform.release()}: {missing[Family.V4]}. It requires Linux 5.13, and the nft"
-            " and kernel options listed in docs/compatibility.md."
-            " Check these requirements, or set mode to iptables"
-        )
-    families = [family.value for family in Family if family not in missing]
-    logs.get().info("nftables", version=version, path=str(nft.program), families=families)
-    return Capabilities(version=version, description=version, missing=missing)
 
 
 class Nft:

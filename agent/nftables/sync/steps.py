@@ -120,7 +120,7 @@ class StepPlanner:
             entry_chains |= {entry.name: key if entry.owner else None for entry in entries}
             parts = [*self._sets(content.clients, key), *self._chains(content.chains, key)]
             if parts:
-                yield _join_steps(parts, key)
+                yield nft_step("".join(part.update for part in parts), key, parts)
 
         for name, owner in entry_chains.items():
             yield from self._chains([name], owner)
@@ -233,7 +233,3 @@ class StepPlanner:
             for name, values in by_set.items():
                 commands.elements(verb, name, values)
         return commands.text()
-
-
-def _join_steps(parts: Sequence[Step[str]], service: Key) -> Step[str]:
-    return nft_step("".join(part.update for part in parts), service, parts)
