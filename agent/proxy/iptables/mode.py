@@ -44,7 +44,6 @@ class IptablesMode:
     def __init__(self, config: Config, runner: Runner) -> None:
         self._config = config
         self._runner = runner
-        self._known_tool: Tool | None = None
         #: The nfacct counters that rules can reference, as (IP family, name). Set by ``probe``.
         self._counters: frozenset[tuple[Family, str]] = frozenset()
 
@@ -60,10 +59,11 @@ class IptablesMode:
 
     def backend(self) -> str:
         """Return ``legacy`` or ``nft``."""
-        return self.tool().backend.value
+        return self._tool.backend.value
 
-    def tool(self) -> Tool:
-        """Return the binary of the backend that ``probe`` selected.
+    @functools.cached_property
+    def _tool(self) -> Tool:
+        """The binary of the backend that ``probe`` selected.
 
         If it hasn't run, the ``iptables.backend`` setting decides. Its value ``auto`` selects the
         backend that the kubelet uses.
@@ -71,11 +71,7 @@ class IptablesMode:
         Raises:
             ToolMissingError: The backend isn't installed.
         """
-        if self._known_tool is None:
-            self._known_tool = backend_choice.choose(
-                self._config.iptables.backend, self._runner
-            ).tool
-        return self._known_tool
+        return backend_choice.choose(self._config.iptables.backend, self._runner).tool
 
     def probe(self) -> Capabilities:
         """Select the backend, create the nfacct counters, and detect which IP families work.
@@ -94,7 +90,7 @@ class IptablesMode:
             )
         backend_choice.require_other_backend_empty(choice, self._runner)
 
-        tool = self._known_tool = choice.tool
+        tool = self._tool = choice.tool
         features = probe(tool, runner=self._runner, counters=_create_counters())
         self._counters = features.counters
 
@@ -104,7 +100,7 @@ class IptablesMode:
             reason=choice.reason,
             version=tool.version,
             path=str(tool.path),
-            families=[family.value for family in features.families],
+            families=[family.value for family in Family if family not in features.missing],
         )
         for (family, name), reason in features.uncounted.items():
             text = "rules without nfacct counter"
@@ -114,7 +110,7 @@ class IptablesMode:
 
     def write_loopback_guard(self) -> None:
         """Write the rule that drops packets from other hosts to 127.0.0.0/8."""
-        write_guard(Iptables(self.tool(), Family.V4, runner=self._runner))
+        write_guard(Iptables(self._tool, Family.V4, runner=self._runner))
 
     def kernel_facts(self, family: Family, facts: KernelFacts) -> KernelFacts:
         """Return a copy of ``facts`` that records which nfacct counters the rules can reference."""
@@ -142,7 +138,7 @@ class IptablesMode:
         self, node: NodeConfig, runner: Runner, measure: Measure, ruleset: RulesetPoller
     ) -> IptablesSyncer:
         """Create the syncer that programs the chains for ``node.family`` in the chosen backend."""
-        kernel = Iptables(self.tool(), node.family, runner=runner, ruleset=ruleset)
+        kernel = Iptables(self._tool, node.family, runner=runner, ruleset=ruleset)
         rules = RuleSet(node, self._config.dispatch)
         sets = SetKeeper(node.family, kernel)
         return IptablesSyncer(rules, kernel, time.monotonic, measure=measure, sets=sets)

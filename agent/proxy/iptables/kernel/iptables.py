@@ -87,8 +87,7 @@ class _CollisionError(RestoreError):
 class IptablesFeatures:
     """What iptables supports on this node, as detected at startup."""
 
-    families: tuple[Family, ...]  # IP families that work
-    missing: dict[Family, str]  # why each remaining family doesn't work
+    missing: dict[Family, str]  # the IP families that don't work, each with the reason
     #: The nfacct counters that rules can reference, as (IP family, counter name).
     counters: frozenset[tuple[Family, str]]
     uncounted: dict[tuple[Family, str], str]  # why each remaining counter can't be referenced
@@ -231,9 +230,15 @@ class Iptables:
     # Reading -----------------------------------------------------------------------------
 
     def read_chains(self, table: str, names: Collection[str]) -> dict[str, list[str]]:
-        """Map each of the named chains that exists to its rules, without ``-A CHAIN``."""
+        """Map each of the named chains that exists to its rules, without ``-A CHAIN``.
+
+        Legacy dumps the whole table, which needs no lock. On nft, the chains are listed in batches.
+        iptables-nft-save starts over whenever another program commits a change, so on a busy node
+        it may never finish. A batch only needs a fraction of a second between two commits.
+        """
         try:
-            return _parse_chains(self.save_chains(table, names), table, names)
+            dump = self._dump(table) if self.is_legacy else self._list(table, names)
+            return _parse_chains(dump, table, names)
         except KernelError:
             # Another program's rule may be in the way, such as one whose extension we don't have.
             # Approximate the built-in chains if need be, and list ours without the rest.
@@ -241,15 +246,6 @@ class Iptables:
             chains = _parse_chains(self._list(table, ours), table, ours) if ours else {}
             built_in = {name: self.chain(table, name) for name in names if name in HOOKS}
             return chains | {name: rules for name, rules in built_in.items() if rules is not None}
-
-    def save_chains(self, table: str, chains: Collection[str]) -> str:
-        """Return at least ``chains``, in ``iptables-save`` format.
-
-        Legacy dumps the whole table, which needs no lock. On nft, the chains are listed in batches.
-        iptables-nft-save starts over whenever another program commits a change, so on a busy node
-        it may never finish. A batch only needs a fraction of a second between two commits.
-        """
-        return self._dump(table) if self.is_legacy else self._list(table, chains)
 
     def _dump(self, table: str) -> str:
         return self.tool.save(self.family, self._runner, table=table, timeout=self._dump_timeout)
@@ -343,7 +339,8 @@ class Iptables:
                 raise ReadError(
                     f"unexpected output when listing chain {chain} of table {table}: {head[:80]!r}"
                 )
-            return _without_prefix(chain, rules)
+            prefix = f"-A {chain}"
+            return [line.removeprefix(prefix).strip() for line in rules if line.startswith("-A ")]
 
         if _NO_CHAIN in result.err:
             return None
@@ -355,8 +352,7 @@ class Iptables:
     def _approximate(self, table: str, chain: str) -> list[str] | None:
         """Return a placeholder and those of our jumps that a chain has, without listing it."""
         if self.tool.backend is Backend.NFT:
-            lines = read_incompatible_chain(self.family, table, chain)
-            return None if lines is None else _without_prefix(chain, lines)
+            return read_incompatible_chain(self.family, table, chain)
 
         # ``-C`` doesn't decode the other rules.
         rules = [UNREADABLE]
@@ -405,10 +401,6 @@ def _parse_chains(dump: str, table: str, names: Collection[str]) -> dict[str, li
     return {name: rules for name, rules in saved[table].items() if name in wanted}
 
 
-def _without_prefix(chain: str, lines: Iterable[str]) -> list[str]:
-    return [line.removeprefix(f"-A {chain}").strip() for line in lines if line.startswith("-A ")]
-
-
 def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> IptablesFeatures:
     """Detect which IP families work, and which nfacct ``counters`` their rules can reference.
 
@@ -449,7 +441,6 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
             f" {tool.backend.other.value}"
         )
     return IptablesFeatures(
-        families=tuple(family for family in Family if family not in missing),
         missing=missing,
         counters=frozenset(counter for counter, error in errors.items() if not error),
         uncounted={counter: str(error) for counter, error in errors.items() if error},

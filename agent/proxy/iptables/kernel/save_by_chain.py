@@ -151,11 +151,10 @@ def _save_unlistable_chain(family: Family, table: str, chain: str) -> str:
     if rules is None:
         return ""
     # A lone native rule that jumps would otherwise pass for onenth's unconditional jump.
-    placeholder = f"-A {chain} {UNREADABLE}"
-    if chain not in HOOKS and placeholder not in rules:
-        rules.append(placeholder)
+    if chain not in HOOKS and UNREADABLE not in rules:
+        rules.append(UNREADABLE)
     policy = "ACCEPT" if chain in HOOKS else "-"
-    return "".join(f"{line}\n" for line in (f":{chain} {policy} [0:0]", *rules))
+    return f":{chain} {policy} [0:0]\n" + "".join(f"-A {chain} {rule}\n" for rule in rules)
 
 
 def read_incompatible_chain(family: Family, table: str, chain: str) -> list[str] | None:
@@ -167,7 +166,7 @@ def read_incompatible_chain(family: Family, table: str, chain: str) -> list[str]
     ``UNREADABLE`` placeholder.
 
     Returns:
-        The rules as ``-A CHAIN ...`` lines, or None if the chain doesn't exist.
+        The rules without ``-A CHAIN``, or None if the chain doesn't exist.
 
     Raises:
         KernelError: A netlink request failed.
@@ -180,5 +179,5 @@ def read_incompatible_chain(family: Family, table: str, chain: str) -> list[str]
         text = UNREADABLE
         if target and target not in targets[:number]:
             text = _JUMPS.get((table, chain, target), f"-j {target}")
-        rules.append(f"-A {chain} {text}")
+        rules.append(text)
     return rules

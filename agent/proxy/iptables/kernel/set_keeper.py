@@ -8,12 +8,12 @@ import errno
 import threading
 import time
 from collections.abc import Collection, Mapping
+from pathlib import Path
 
 from agent import logs
 from agent.addresses import Family
 from agent.errors import KernelError, NetlinkError, RestoreError, error_from_errno
 from agent.linux import ip_sets
-from agent.linux.packet_count import received_packets
 from agent.linux.worker import Worker
 from agent.proxy.cluster.objects import Key
 from agent.proxy.iptables.kernel import client_sets
@@ -23,6 +23,7 @@ from agent.proxy.iptables.rules.service_chains import add_to_set, match_set
 from agent.proxy.iptables.sync.kernel_interface import Kernel, PortSets
 from agent.proxy.iptables.syntax.rule import rule
 
+_NET = Path("/proc/thread-self/net")
 _STEP_SECONDS = 0.5
 #: Every new client takes a packet, so no set can fill up until the node has received this many.
 _PACKETS_PER_SCAN = 200
@@ -43,6 +44,15 @@ def _is_serving(use: ip_sets.SetUsage) -> bool:
     when the endpoint has been taken out, but its chain is yet to be deleted.
     """
     return use.references > 1
+
+
+def _received_packets(family: Family) -> int:
+    """Count the IP packets that this node has received or forwarded. Raises OSError."""
+    if family is Family.V6:
+        counters = dict(map(str.split, (_NET / "snmp6").read_text("ascii").splitlines()))
+        return int(counters["Ip6InReceives"])
+    names, counts, *_ = map(str.split, (_NET / "snmp").read_text("ascii").splitlines())
+    return int(counts[names.index("InReceives")])
 
 
 class SetKeeper(Worker):
@@ -187,7 +197,7 @@ class SetKeeper(Worker):
 
     def step(self) -> float | None:
         """Enlarge the sets that are filling up and destroy unused ones, if there can be any."""
-        packets = received_packets(self._family)
+        packets = _received_packets(self._family)
         if time.monotonic() < self._scan_at and packets - self._packets < _PACKETS_PER_SCAN:
             return _STEP_SECONDS
         self._packets = packets

@@ -87,11 +87,13 @@ class _Chain(NamedTuple):
         rules: The chain's rules in order, including the jumps to branches.
         targets: The branches that the chain jumps to.
         depth: The number of jumps from the root chain to this one.
+        keys: The keys that a branch or a page covers. Empty for a root chain.
     """
 
     rules: OwnedRules
     targets: list[ChainId]
     depth: int = 0
+    keys: range = range(0)
 
     def jump_to(self, branch: ChainId, matches: str) -> None:
         """Append a rule that sends the matching packets to a branch."""
@@ -113,8 +115,6 @@ class Dispatch:
         }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
         self._chains: dict[ChainId, _Chain] = {}
-        #: The keys that each branch and page covers.
-        self._branch_keys: dict[ChainId, range] = {}
         #: Keys of the rules that were added or removed since the chains were built.
         self._outdated: dict[DispatchChain, list[int]] = {place: [] for place in DispatchChain}
         self._changed: set[ChainId] = set()
@@ -171,12 +171,11 @@ class Dispatch:
 
     def trunk(self) -> list[ChainId]:
         """Return the nat branches that lead to one cluster IP, and so any that all of them use."""
-        self._build()
         rules = (item for rules in self._owners.values() for item in rules if item.is_cluster_ip)
         first = next((item for item in rules if item.place is DispatchChain.NAT_SERVICES), None)
         key = self._key(first) if first else -1
-        branches = self._branch_keys.items()
-        return [chain for chain, keys in branches if key in keys and chain[0] == "nat"]
+        chains = self._build().items()
+        return [name for name, chain in chains if key in chain.keys and name[0] == "nat"]
 
     def in_write_order(self, chains: Iterable[ChainId]) -> list[ChainId]:
         """Pick out the root and branch chains, and sort them so that jump targets come first."""
@@ -234,7 +233,6 @@ class Dispatch:
             if (name := old_targets.pop()) not in needed:
                 self._changed.add(name)
                 old_targets += self._chains.pop(name).targets
-                del self._branch_keys[name]
 
     def _fill(
         self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
@@ -262,13 +260,12 @@ class Dispatch:
             if depth == MAX_DEPTH and group.stop - group.start > MAX_PAGE_RULES:
                 for page, part in _pages(target, entries[group.start : group.stop]):
                     chain.jump_to(page, matches)
-                    built[page] = _Chain([entry.rule for entry in part], [], depth)
-                    self._branch_keys[page] = range(part[0].key, part[-1].key + 1)
+                    keys = range(part[0].key, part[-1].key + 1)
+                    built[page] = _Chain([entry.rule for entry in part], [], depth, keys)
                 continue
             chain.jump_to(target, matches)
-            self._branch_keys[target] = group.keys
             if target not in self._chains or self._has_changed(place, group.keys):
-                built[target] = _Chain([], [], depth)
+                built[target] = _Chain([], [], depth, group.keys)
                 built |= self._fill(built[target], place, address_bits, group.start, group.stop)
         return built
 

@@ -28,7 +28,6 @@ from collections.abc import (
     Sequence,
 )
 from collections.abc import Set as AbstractSet
-from typing import NamedTuple
 
 from agent.errors import KernelError, ReadError
 from agent.proxy.cluster.objects import Key
@@ -58,13 +57,6 @@ _STAMP = re.compile(r'-m comment --comment "onenth write \w+"')
 def new_stamp() -> str:
     """Return a write stamp: a rule that does nothing, and has a random comment."""
     return f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
-
-
-class NatState(NamedTuple):
-    """The nat table as a full sync finds it."""
-
-    stamps: list[str]  # its write stamps, or none if the canary has any other rule
-    is_active: bool  # whether packets reach our chains
 
 
 class Audit:
@@ -176,15 +168,18 @@ class Audit:
             missing += self._missing_jumps(table, actual)
         return missing
 
-    def nat_state(self) -> NatState:
-        """Read what a full sync has to know first. If that fails, assume the worst."""
+    def nat_state(self) -> tuple[list[str], bool]:
+        """Return the nat table's write stamps, and whether packets reach our chains.
+
+        The stamps don't count if the canary has any other rule. If a read fails, assume the worst.
+        """
         try:
             actual = self._kernel.read_chains("nat", [CANARY, *self._jump_sources("nat")])
             is_bypassed = self._missing_jumps("nat", actual) or self._kernel.is_dormant("nat")
         except KernelError:
-            return NatState([], is_active=False)
+            return [], False
         stamps = list(actual.get(CANARY, ()))
-        return NatState(stamps if all(map(_STAMP.fullmatch, stamps)) else [], not is_bypassed)
+        return (stamps if all(map(_STAMP.fullmatch, stamps)) else []), not is_bypassed
 
     def has_lost_stamp(self) -> bool:
         """Return whether the nat table was flushed or restored since our last write."""

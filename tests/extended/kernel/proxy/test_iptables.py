@@ -87,9 +87,9 @@ def test_missing_chains_are_left_out_of_a_selection(namespace: Namespace, missin
     iptables = Iptables(installed_tool(Backend.NFT), Family.V4, runner=NamespaceRunner(namespace))
     iptables.restore("*nat\n:B - [0:0]\n:D - [0:0]\n-A B -j D\nCOMMIT\n")
 
-    saved = namespace.call(iptables.save_chains, "nat", ["B", "D", *missing])
+    saved = namespace.call(iptables.read_chains, "nat", ["B", "D", *missing])
 
-    assert saved == "*nat\n:B - [0:0]\n-A B -j D\n:D - [0:0]\nCOMMIT\n"
+    assert saved == {"B": ["-j D"], "D": []}
 
 
 @pytest.mark.parametrize(
@@ -282,7 +282,7 @@ def test_probe_finds_usable_families_and_counters(tool: Tool, namespace: Namespa
     namespace.run(["nfacct", "add", "there"])
     capabilities = probe(tool, runner=NamespaceRunner(namespace), counters=["there", "missing"])
 
-    assert (capabilities.families, capabilities.missing) == (tuple(Family), {})
+    assert capabilities.missing == {}
     assert capabilities.counters == {(Family.V4, "there"), (Family.V6, "there")}
     assert set(capabilities.uncounted) == {(Family.V4, "missing"), (Family.V6, "missing")}
     assert PROBE_CHAIN not in namespace.run([tool.command(Family.V4)[0], "iptables-save"]).stdout

@@ -221,16 +221,17 @@ def test_hanging_or_missing_program_fails_restores_and_reads() -> None:
     for failure in (ToolTimeoutError("hung"), ToolMissingError("gone")):
         assert restore_error(NFT, RESTORE_INPUT, failure).kind is RestoreErrorKind.BROKEN
         with pytest.raises(type(failure), match=str(failure)):
-            Iptables(LEGACY, Family.V4, runner=FakeRunner(failure)).save_chains("nat", ["ONE"])
+            Iptables(LEGACY, Family.V4, runner=FakeRunner(failure)).save_all()
         with pytest.raises(type(failure), match=str(failure)):
             Iptables(NFT, Family.V4, runner=FakeRunner(failure)).chain("nat", "ONE")
 
 
 def test_commands_use_the_program_of_the_backend_and_family() -> None:
-    runner = FakeRunner(SUCCESS, SUCCESS, ToolResult(0, "-N ONE\n", ""))
+    dump = ToolResult(0, "*nat\nCOMMIT\n", "")
+    runner = FakeRunner(SUCCESS, dump, ToolResult(0, "-N ONE\n", ""))
     iptables = Iptables(LEGACY, Family.V6, runner=runner, lock_wait=7)
     iptables.restore(RESTORE_INPUT)
-    iptables.save_chains("nat", ["ONE"])
+    iptables.read_chains("nat", ["ONE"])
     iptables.chain("nat", "ONE")
 
     program = "/x/xtables-legacy-multi"
@@ -260,7 +261,7 @@ def test_unsupported_ip_family_is_skipped_unless_neither_works() -> None:
     unsupported = ToolResult(3, "", "ip6tables: can't initialize: Address family not supported\n")
     capabilities = probe(NFT, runner=FakeRunner(LISTED, *ACCEPTED, unsupported))
 
-    assert capabilities.families == (Family.V4,)
+    assert capabilities.missing.keys() == {Family.V6}
     assert "Address family not supported" in capabilities.missing[Family.V6]
     with pytest.raises(HostError, match="does not work for IPv4 or IPv6"):
         probe(NFT, runner=FakeRunner(unsupported, unsupported))
