@@ -46,14 +46,11 @@ def clean(
     if backend is None:
         proxies = unused_proxies(runner) if only_leftovers else {Proxy.KUBE_PROXY}
         for family in Family:
-            leftovers = list_unused(family, runner, proxies)
-            results.append(leftovers.clean(family.value, dry_run=dry_run))
-            failover = list_own_table(family, FAILOVER_TABLE, only_unused=only_leftovers)
-            results.append(failover.clean(family.value, dry_run=dry_run))
+            lists = [list_unused(family, runner, proxies)]
+            lists.append(list_own_table(family, FAILOVER_TABLE, only_unused=only_leftovers))
             if not only_leftovers:
-                results.append(
-                    list_own_table(family, TRACE_TABLE).clean(family.value, dry_run=dry_run)
-                )
+                lists.append(list_own_table(family, TRACE_TABLE))
+            results += [leftovers.clean(family.value, dry_run=dry_run) for leftovers in lists]
         if not only_leftovers:
             results.append(find_kept_guard(dry_run=dry_run))
     return merge_results(results)

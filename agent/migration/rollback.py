@@ -201,13 +201,9 @@ def _delete_flows_to_unknown_endpoints(rules: InstalledRules, family: Family) ->
     destinations = installed.udp_destinations
     endpoint_ips = installed.endpoint_ips(destinations)
 
-    def is_stale(flow: conntrack.ConntrackEntry) -> bool:
-        ip, port = flow.destination
-        is_translated = flow.endpoint != flow.destination
-        is_to_service = ("udp", ip, port) in destinations or ("udp", "", port) in destinations
-        return is_translated and is_to_service and flow.endpoint[0] not in endpoint_ips
-
-    stale = filter(is_stale, conntrack.connections(family, "udp"))
+    flows = conntrack.connections(family, destinations=destinations)
+    translated = (flow for flow in flows if flow.endpoint != flow.destination)
+    stale = (flow for flow in translated if flow.endpoint[0] not in endpoint_ips)
     batches = itertools.batched(stale, conntrack.DELETIONS_PER_BATCH, strict=False)
     deleted = sum(conntrack.delete(family, batch) for batch in batches)
     items = (pluralize(deleted, "stale UDP flow"),) if deleted else ()
