@@ -36,17 +36,18 @@ class Audit(TableChecks):
         self._rules = rules
         self._table = f"{rules.node.family.nft_name} {TABLE}"
         self._fixed_chains: dict[str, ChainOutline] = {}  # just after they were written
-        #: For each running listing, what syncs have changed since it started.
+        #: For each running listing, what syncs have changed since it started, until a full one.
         self._rewritten: dict[object, list[TableContent]] = {}
         #: ``commits.by_others()`` when the whole content was last written or found intact.
         self._intact_at: int | None = None
 
     def record_sync(self, *, is_full: bool) -> None:
         """Note what is about to be written, which a running listing may or may not show."""
+        if is_full:
+            self._rewritten.clear()
+            self._intact_at = self._kernel.commits.by_others()
         for rewritten in self._rewritten.values():
             rewritten.extend(self._rules.changed_content())
-        if is_full:
-            self._intact_at = self._kernel.commits.by_others()
 
     def record_fixed_chains(self, names: Iterable[str]) -> None:
         """Note the rule handles of fixed chains that were just written. Any rewrite changes them.
@@ -59,12 +60,16 @@ class Audit(TableChecks):
         """Compare every rule and element, and yield None while waiting for the listing."""
         commits = self._kernel.commits.by_others()
         listing = self._kernel.start_listing()
-        rewritten = self._rewritten[listing] = []
+        self._rewritten[listing] = []
         try:
             while not listing.done():
                 yield None
         finally:
-            del self._rewritten[listing]
+            rewritten = self._rewritten.pop(listing, None)
+        if rewritten is None:  # a full sync has replaced whatever the listing shows
+            yield []
+            return
+
         drift = find_drift(self._rules, listing.result(), self._table, ignored=rewritten)
         self._intact_at = None if drift or rewritten else commits
         yield drift

@@ -4,9 +4,11 @@ import contextlib
 import re
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
@@ -155,6 +157,22 @@ def test_an_audit_counts_if_the_listing_cannot_finish(namespace, ruleset):
 
     with mock.patch("agent.nftables.kernel.program.list_table", side_effect=ReadError("timed out")):
         assert [drift.chain for drift in namespace.call(audit, syncer)] == ["services"]
+
+
+def test_a_listing_from_before_a_change_of_the_node_is_no_drift(namespace, ruleset):
+    updates = TableUpdates()
+    updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
+    syncer = namespace.call(synced, updates, ruleset)
+    listing, outdated = Future[str](), namespace.run(["nft", "list table ip onenth"]).stdout
+    slices = syncer.audit_all()
+    with mock.patch.object(Nft, "start_listing", return_value=listing):
+        namespace.call(next, slices)
+
+    syncer.set_node(updates.store, replace(syncer.node, node_port_ips=("192.0.2.7",)))
+    namespace.call(syncer.sync, updates.store)
+    listing.set_result(outdated)
+
+    assert list(slices) == [[]]
 
 
 def test_a_repair_finds_the_old_addresses_without_nft(namespace, ruleset):
