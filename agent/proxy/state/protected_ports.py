@@ -45,29 +45,33 @@ class ProtectedPorts:
         self.host_ips = frozenset[str]()
         self._policy = policy
         self._host_ports = policy.host_ports
-        self._api_ports = {port for _, port in policy.api_server}
+        #: Every port number that is or was protected. In a ``ServicePort``, 0 means no port.
+        self._needed = {*policy.host_ports, *(port for _, port in policy.api_server)} - {0}
         self._api_endpoints: set[tuple[str, int]] = set()
 
     def set_kubelet_port(self, number: int) -> bool:
         """Protect the port that the Node object names, and return whether that changes anything."""
+        self._needed.add(number)
         before, self._host_ports = self._host_ports, self._policy.host_ports | {number}
         return self._host_ports != before
 
-    def add_api_endpoints(self, state: SliceState) -> None:
+    def add_api_endpoints(self, state: SliceState) -> bool:
         """Learn the API servers' own addresses from a slice of ``KUBERNETES_SERVICE``.
 
         None is forgotten. An API server removes itself when it shuts down, and the Service in front
-        of it must still have its rules when it comes back.
+        of it must still have its rules when it comes back. Returns whether a port number is new.
         """
+        before = len(self._needed)
         for _, _, number in state.ports:
+            self._needed.add(number)
             self._api_endpoints.update((endpoint.ip, number) for endpoint in state.endpoints)
+        return len(self._needed) > before
 
     def may_affect(self, ports: Iterable[ServicePort]) -> bool:
         """Return whether ``apply`` could ever adjust or report these ports."""
-        needed = {*self._host_ports, *self._api_ports, *(port for _, port in self._api_endpoints)}
         return any(
-            not needed.isdisjoint((port.node_port, port.health_check_node_port))
-            or (port.port in needed and (port.external_ips or port.load_balancer_ips))
+            not self._needed.isdisjoint((port.node_port, port.health_check_node_port))
+            or (port.port in self._needed and (port.external_ips or port.load_balancer_ips))
             for port in ports
         )
 
@@ -82,7 +86,7 @@ class ProtectedPorts:
         at_host: list[Message] = []
 
         def adjust(port: ServicePort) -> ServicePort:
-            if port.protocol == "tcp" and self._is_needed(port.port):
+            if port.protocol == "tcp" and port.port in self._needed:
                 api_ips = self._intercepted_api_ips(port, slices)
                 reason = "it would intercept connections to the API server"
                 port = _without_ips(port, api_ips, reason, at_api_server)
@@ -96,9 +100,6 @@ class ProtectedPorts:
             *make_problems(key, at_api_server),
             *make_problems(key, at_host, HOST_PORT_COVERED),
         )
-
-    def _is_needed(self, number: int) -> bool:
-        return number in self._host_ports or number in self._api_ports
 
     def _spare_node(self, port: ServicePort, messages: list[Message]) -> ServicePort:
         """Take this node's IPs from a port, including any that it may get before we notice.

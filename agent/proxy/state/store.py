@@ -426,8 +426,8 @@ class Store:
         """Recheck who may have the API server's address, which depends on their endpoints."""
         services: Iterable[Key] = [service] if service in self._guarded else []
         if service == KUBERNETES_SERVICE and state:
-            self._protected.add_api_endpoints(state)
-            services = self._extend_guarded()
+            has_new_port = self._protected.add_api_endpoints(state)
+            services = self._extend_guarded() if has_new_port else self._guarded
         if not services:
             return frozenset()
         change = self._guard_again(services)

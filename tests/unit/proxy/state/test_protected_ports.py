@@ -223,3 +223,12 @@ def test_a_health_check_node_port_leaves_the_kubelets_port_alone():
 
     assert problem.refusal.subject == "health check node port 10250"
     assert ports_of(store, "shop", "web")[0].health_check_node_port == 0
+
+
+def test_a_server_that_listens_on_any_free_port_protects_none() -> None:
+    """``metricsBindAddress: 127.0.0.1:0`` gives port 0, which also stands for no node port."""
+    store = Store(NODE, AddressPolicy(host_ports=frozenset({0})))
+
+    change = store.put_service(service())
+
+    assert (change.families, change.all_problems()) == ({Family.V4}, [])
