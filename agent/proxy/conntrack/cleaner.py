@@ -142,15 +142,13 @@ class UntranslatedCleaner(Cleaner):
     def _stale(
         self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
     ) -> Iterator[Sequence[ConntrackEntry]]:
-        def has_endpoints(entry: ConntrackEntry) -> bool:
-            destination = current.at("udp", entry.destination)
-            return destination is not None and bool(destination.selected)
-
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at(entry.protocol, entry.destination)
             # An external IP can also be its own endpoint, which needs no translation.
             if destination is None or destination.serves(entry.endpoint):
                 return False
+            if not destination.selected and entry.protocol == "udp":
+                return not conntrack.is_established(entry)  # no endpoint could answer instead
             return not works_without_dnat(entry, current)
 
         if not current.services():
@@ -158,7 +156,7 @@ class UntranslatedCleaner(Cleaner):
         entries = conntrack.connections(family, dnat=False, replied=False)
         if any(event.gap is Gap.SUSPECTED for event in events):
             answered = conntrack.connections(family, "udp", dnat=False, replied=True)
-            entries = itertools.chain(entries, filter(has_endpoints, answered))
+            entries = itertools.chain(entries, answered)
         yield from itertools.batched(
             filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH, strict=False
         )

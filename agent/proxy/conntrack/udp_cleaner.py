@@ -18,7 +18,7 @@ from agent.proxy.cluster.objects import Key
 from agent.proxy.conntrack.cleaner import Cleaner, Measure, with_protocol, works_without_dnat
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
 from agent.proxy.state.model import FailoverLevel, ServicePort
-from agent.proxy.sync.events import DestinationsChanged, Gap, NodeConfigChanged, SyncEvent
+from agent.proxy.sync.events import DestinationsChanged, Gap
 
 _DNS_PORT = 53
 
@@ -47,13 +47,6 @@ class UdpCleaner(Cleaner):
     def __init__(self, measure: Measure, level: FailoverLevel) -> None:
         super().__init__("conntrack-udp", measure)
         self._level = level
-        self._node_ip: dict[Family, str] = {}
-
-    def observe(self, event: SyncEvent) -> None:
-        """Also note the node's primary IP, on which the source range rules depend."""
-        if isinstance(event, NodeConfigChanged):
-            self._node_ip[event.view.family] = event.view.ip
-        super().observe(event)
 
     def _is_relevant(self, change: DestinationChange) -> bool:
         return list(with_protocol(change.before, "udp")) != list(with_protocol(change.after, "udp"))
@@ -64,7 +57,7 @@ class UdpCleaner(Cleaner):
         changes = [change for event in events for change in event.changes]
         former = _FormerAddresses(changes, events)
         gap = max(event.gap for event in events)
-        firewall = _Firewall(family, self._node_ip.get(family, ""))
+        firewall = _Firewall(family, current.node.ip)
 
         def is_stale(entry: ConntrackEntry) -> bool:
             ip, port = entry.destination
@@ -72,7 +65,7 @@ class UdpCleaner(Cleaner):
             destination = current.at("udp", entry.destination)
             if destination is None:
                 return is_translated and (
-                    (current.is_cluster_ip(ip) and conntrack.is_in_default_zone(entry))
+                    (current.owner_of(ip) is not None and conntrack.is_in_default_zone(entry))
                     or former.had_endpoint(entry)
                     or former.is_abandoned(entry, current)
                     or _uses_node_port_on_closed_ip(entry, current)

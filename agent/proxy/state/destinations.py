@@ -158,10 +158,6 @@ class Destinations:
             return self._by_address.get((protocol, "", port))
         return destination
 
-    def is_cluster_ip(self, ip: str) -> bool:
-        """Return whether a Service has this cluster IP."""
-        return ip in self._by_cluster_ip
-
     def owner_of(self, cluster_ip: str) -> Key | None:
         """Return the Service that has this cluster IP, if any."""
         destination = self._by_cluster_ip.get(cluster_ip)

@@ -11,7 +11,7 @@ from agent.errors import KernelError
 from agent.linux import conntrack
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import Gap, NodeConfigChanged
+from agent.proxy.sync.events import Gap
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
 from tests.support.netns.running import add_flows, flows
@@ -191,7 +191,7 @@ def test_source_ranges_leave_the_flows_to_other_addresses_alone(node, to):
 
 @pytest.mark.parametrize(("cidr", "is_kept"), [(f"{NODE_IP}/32", True), ("10.0.0.0/8", False)])
 def test_a_flow_from_the_load_balancer_ip_is_kept_if_the_node_is_allowed(node, cidr, is_kept):
-    node.cleaner.observe(NodeConfigChanged(replace(node.services.node, ip=NODE_IP)))
+    node.services.node = replace(node.services.node, ip=NODE_IP)
     node.put(A, **balancer(cidr, ip=CLIENT_IP))
 
     assert node.keeps(((CLIENT_IP, 80), (A, 8080))) is is_kept
