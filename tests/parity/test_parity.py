@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from agent.addresses import Family
+from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.health_check_ports import HealthCheckPortState
 from tests.parity.__main__ import main
 from tests.parity.written import WRITTEN
@@ -25,8 +26,8 @@ def health_checks(case: Case) -> tuple[dict[str, int], dict[str, int]]:
     Both maps are keyed by the Service's ``namespace/name``. Counts of zero are omitted.
     """
     store, rules = build(case)
-    ports = HealthCheckPortState(rules.node.family)
-    ports.update(store.snapshot(0).records, quarantined=set())
+    ports = HealthCheckPortState()
+    ports.update(Destinations().update(store, rules.node), quarantined=set())
     ready = {str(key): count for key, (_, count) in ports.services.items() if count}
     return {str(key): port for key, (port, _) in ports.services.items()}, ready
 

@@ -115,7 +115,7 @@ def build(case: Case, *, client_sets: bool = False) -> tuple[Store, RuleSet]:
     store.replace_slices([obj for obj in slices if isinstance(obj, EndpointSlice)])
     rules = RuleSet(node)
     rules.has_set = lambda _name: client_sets
-    rules.update(store.snapshot(0).records, store)
+    rules.update(store.changed_since(0), store)
     return store, rules
 
 

@@ -11,6 +11,5 @@ class Cursor:
 
     def take_changed(self, store: Store) -> tuple[ServiceRecord, ...]:
         """Return the records that have changed since the last call, newest first."""
-        snapshot = store.snapshot(self._generation)
-        self._generation = snapshot.generation
-        return snapshot.records
+        before, self._generation = self._generation, store.generation
+        return store.changed_since(before)

@@ -128,6 +128,7 @@ class Destinations:
         node_ips: The IPs that node ports are served on.
         host_ips: The IPs of all of this node's interfaces.
         node: The settings of the last update. Before the first, a placeholder without a name.
+        generation: The store's generation as of that update.
         quarantined: Services that are in the index but have no rules, because the kernel rejected
             them.
     """
@@ -135,11 +136,11 @@ class Destinations:
     def __init__(self) -> None:
         self.node_ips = self.host_ips = frozenset[str]()
         self.node = NodeConfig(Family.V4, "")
+        self.generation = 0
         self.quarantined: frozenset[Key] = frozenset()
         self._by_service: dict[Key, tuple[PortEndpoints, ...]] = {}
         self._by_address: dict[SocketAddress, PortEndpoints] = {}
         self._by_cluster_ip: dict[str, PortEndpoints] = {}  # any one of the Service's ports
-        self._generation = 0
 
     def __iter__(self) -> Iterator[PortEndpoints]:
         """Yield all Service ports. Only the main thread may do this."""
@@ -177,18 +178,18 @@ class Destinations:
         If the node's zone has changed, every Service is recomputed, because topology hints may now
         select different endpoints.
         """
-        snapshot = store.snapshot(self._generation if node.zone == self.node.zone else 0)
+        records = store.changed_since(self.generation if node.zone == self.node.zone else 0)
         changes = [
             DestinationChange(
                 record.key, self.of_service(record.key), _build_destinations(record, node)
             )
-            for record in snapshot.records
+            for record in records
         ]
-        return PendingChanges(changes, snapshot.generation, node)
+        return PendingChanges(changes, store.generation, node)
 
     def apply(self, pending: PendingChanges) -> list[DestinationChange]:
         """Apply the result of the most recent ``pending`` call, and return its changes."""
-        self._generation = pending.generation
+        self.generation = pending.generation
         self.node = pending.node
         for change in pending.changes:
             self._replace(change)

@@ -4,23 +4,20 @@ Load balancers poll these ports to find the nodes that have a ready endpoint. En
 only serving while they terminate don't count, because traffic must stop before they exit.
 """
 
-import itertools
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 
-from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
-from agent.proxy.state.store import ServiceRecord
+from agent.proxy.state.destinations import DestinationChange
 
 
 class HealthCheckPortState:
     """Counts local ready endpoints per Service with a health check node port, in one IP family."""
 
-    def __init__(self, family: Family) -> None:
-        self._family = family
+    def __init__(self) -> None:
         self._services: dict[Key, tuple[int, int]] = {}
         self._quarantined: AbstractSet[Key] = frozenset()
-        self._changed = True
+        self._is_new = True
 
     @property
     def services(self) -> dict[Key, tuple[int, int]]:
@@ -33,27 +30,25 @@ class HealthCheckPortState:
             for key, (port, ready) in self._services.items()
         }
 
-    def take_changed(self) -> bool:
-        """Return whether ``services`` changed since the last call. The first call returns True."""
-        changed = self._changed
-        self._changed = False
-        return changed
-
-    def update(self, records: Iterable[ServiceRecord], quarantined: AbstractSet[Key]) -> None:
-        """Refresh ``services``, which may be published once the rules are in the kernel.
+    def update(self, changes: Iterable[DestinationChange], quarantined: AbstractSet[Key]) -> bool:
+        """Refresh ``services`` after a sync, and return whether it changed. The first call does.
 
         Args:
-            records: The Services that were changed or deleted.
+            changes: The Services that were changed or deleted.
             quarantined: All Services whose rules the kernel rejected.
         """
-        self._changed |= quarantined != self._quarantined
+        is_changed = self._is_new or quarantined != self._quarantined
+        self._is_new = False
         self._quarantined = quarantined
-        for record in records:
-            before = self._services.pop(record.key, None)
-            ports = record.service_ports(self._family)
-            number = ports[0].health_check_node_port if ports else 0
-            if number:
-                endpoints = itertools.chain(*record.endpoints(self._family).values())
-                ready = {endpoint.ip for endpoint in endpoints if endpoint.local and endpoint.ready}
-                self._services[record.key] = number, len(ready)
-            self._changed |= before != self._services.get(record.key)
+        for key, _, ports in changes:
+            before = self._services.pop(key, None)
+            if ports and (number := ports[0].port.health_check_node_port):
+                ready = {
+                    endpoint.ip
+                    for port in ports
+                    for endpoint in port.listed
+                    if endpoint.local and endpoint.ready and endpoint.ip not in port.ejected
+                }
+                self._services[key] = number, len(ready)
+            is_changed |= before != self._services.get(key)
+        return is_changed

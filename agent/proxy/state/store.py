@@ -148,16 +148,6 @@ class StoreChange(msgspec.Struct, frozen=True):
         return [*itertools.chain(*self.problems.values())]
 
 
-class Snapshot(msgspec.Struct, frozen=True):
-    """The changed records, newest first, and the store's generation when they were collected.
-
-    The records are not copies, so they reflect later updates to the store.
-    """
-
-    generation: int
-    records: tuple[ServiceRecord, ...]
-
-
 class Store:
     """The cluster's Services and EndpointSlices, as seen by one node. Not thread-safe."""
 
@@ -233,13 +223,12 @@ class Store:
         listed = {key_of(obj) for obj in objects}
         return changes + [self.delete(kind, key) for key in self.keys(kind) if key not in listed]
 
-    def snapshot(self, since: int) -> Snapshot:
-        """Return the records that changed after the generation ``since``.
+    def changed_since(self, generation: int) -> tuple[ServiceRecord, ...]:
+        """Return the records that changed after a generation, newest first. They aren't copies.
 
         Pass 0 to get every record that has ever affected the rules and is still in the store.
         """
-        newer = itertools.takewhile(lambda record: record.stamp > since, self)
-        return Snapshot(self.generation, tuple(newer))
+        return tuple(itertools.takewhile(lambda record: record.stamp > generation, self))
 
     def forget(self, synced: Mapping[Family, int]) -> None:
         """Discard the records that have no ports or slices, once their deletion has been synced.

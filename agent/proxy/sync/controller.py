@@ -93,7 +93,7 @@ class Controller:
             if self._is_node_outdated:
                 self._refresh_node(self.families)
 
-        self.store.forget({family.name: family.generation for family in self.families})
+        self.store.forget({each.name: each.destinations.generation for each in self.families})
 
     def _take_turn(self, family: FamilyLoop) -> None:
         self._turn, self._turn_ends_at = family, self.clock() + _TURN_SECONDS

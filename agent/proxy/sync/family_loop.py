@@ -38,7 +38,6 @@ class FamilyLoop:
         report: Publishes an event to observers such as logging, metrics and conntrack cleanup.
         clock: Returns monotonic time in seconds.
         destinations: The Service ports and endpoints as of the last successful sync.
-        generation: The store's generation as of that sync.
         is_synced: Whether at least one sync has succeeded.
     """
 
@@ -55,9 +54,8 @@ class FamilyLoop:
 
     def __post_init__(self) -> None:
         self.destinations = Destinations()
-        self.generation = 0
         self.is_synced = False
-        self._health_ports = HealthCheckPortState(self.name)
+        self._health_ports = HealthCheckPortState()
         self._conflict = ConflictDetector()
         self._poll_at = 0.0
         self._audit: Iterator[None] | None = None  # the remaining slices of the running audit
@@ -137,8 +135,6 @@ class FamilyLoop:
         pending = self.destinations.pending(self.store, self.syncer.node)
         self._has_begun_ejecting |= any(ejected_of(change.after) for change in pending.changes)
         trigger_count = len(self.triggers)
-        records = self.store.snapshot(self.generation).records
-        self._health_ports.update(records, self.destinations.quarantined)
 
         # Failover must stop sending retries to an endpoint before the Service's rules drop it.
         self.report(events.DestinationsChanging(self.name, pending.changes))
@@ -170,8 +166,8 @@ class FamilyLoop:
         changed = [change.service for change in pending.changes]
         triggers = self.triggers.take(trigger_count)
         self.report(events.Synced(self.name, result, self.syncer, seconds, triggers, changed))
-        self._publish_health_ports()
-        self.generation = pending.generation
+        if self._health_ports.update(pending.changes, self.destinations.quarantined):
+            self.report(events.HealthPortsChanged(self.name, self._health_ports.services))
         if self.scheduler.is_requested:
             self._report_request()
 
@@ -200,11 +196,6 @@ class FamilyLoop:
         self.report(
             events.DestinationsChanged(self.name, self.destinations, changes, gap, abandoned)
         )
-
-    def _publish_health_ports(self) -> None:
-        self._health_ports.update((), self.destinations.quarantined)
-        if self._health_ports.take_changed():
-            self.report(events.HealthPortsChanged(self.name, self._health_ports.services))
 
     # Drift -------------------------------------------------------------------------------
 

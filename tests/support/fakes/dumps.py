@@ -74,7 +74,7 @@ def rules_for(store: Store, *, layout: Layout = "flat", mode: str = "ClusterCIDR
     )
     facts = KernelFacts(addresses=("192.0.2.10/24",))
     rules = RuleSet(node_config(Family.V4, settings, NodeInfo(), facts), layout)
-    rules.update(store.snapshot(0).records, store)
+    rules.update(store.changed_since(0), store)
     return rules
 
 

@@ -39,9 +39,9 @@ class TableUpdates:
                 self.store.put_service(decoded)
             elif isinstance(decoded, EndpointSlice):
                 self.store.put_slice(decoded)
-        snapshot = self.store.snapshot(self._generation)
-        self._generation = snapshot.generation
-        self.rules.update(snapshot.records)
+        records = self.store.changed_since(self._generation)
+        self._generation = self.store.generation
+        self.rules.update(records)
         commands = self.rules.changes().splitlines()
         self.rules.accept()
         return commands

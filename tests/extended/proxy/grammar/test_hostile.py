@@ -19,6 +19,7 @@ from agent.proxy.cluster.objects import (
 from agent.proxy.cluster.objects import decode as decode_bytes
 from agent.proxy.iptables.rules.ruleset import RuleSet
 from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.health_check_ports import HealthCheckPortState
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config, node_info
@@ -65,7 +66,7 @@ def test_a_hostile_object_affects_no_other_service(
             store.put_slice(obj)
     syncer = IptablesSyncer(RuleSet(NodeConfig(family, NODE)), kernel, lambda: 0.0)
     outcome = syncer.sync(store)
-    HealthCheckPortState(family).update(store.snapshot(0).records, quarantined=set())
+    HealthCheckPortState().update(Destinations().update(store, syncer.node), quarantined=set())
 
     assert outcome.quarantined == {}
     assert outcome.transactions == 3  # one for each table, so none was retried

@@ -93,7 +93,7 @@ def test_the_loser_gets_the_address_as_soon_as_it_is_free() -> None:
     mark = store.generation
     change = store.delete_service(key("a"))
 
-    assert {record.key.name for record in store.snapshot(mark).records} == {"a", "b"}
+    assert {record.key.name for record in store.changed_since(mark)} == {"a", "b"}
     assert change.problems[key("b")] == ()
     assert [problem.text for problem in change.problems[key("c")]] == [
         "192.0.2.1 port 80/tcp belongs to Service shop/b"
@@ -180,7 +180,7 @@ def test_a_change_among_many_claims_updates_few_services() -> None:
     mark = store.generation
     change = store.put_service(service("s50", "10.96.1.50", externalIPs=["192.0.2.1"], created=OLD))
 
-    assert {record.key.name for record in store.snapshot(mark).records} == {"s00", "s50"}
+    assert {record.key.name for record in store.changed_since(mark)} == {"s00", "s50"}
     assert {problem.key.name for problem in change.all_problems()} == {f"s0{n}" for n in range(9)}
 
 

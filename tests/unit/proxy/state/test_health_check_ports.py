@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from agent.addresses import Family
+from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.health_check_ports import HealthCheckPortState
+from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
 
@@ -24,14 +26,14 @@ class StoreWithHealthChecks:
 
     def __init__(self) -> None:
         self.store = Store(NODE)
-        self.ports = HealthCheckPortState(Family.V4)
-        self.seen = 0
+        self.ports = HealthCheckPortState()
+        self.destinations = Destinations()
+        self.is_changed = False
 
     def update(self) -> StoreWithHealthChecks:
         """Update ``self.ports`` with the Services changed since the last update. Returns self."""
-        snapshot = self.store.snapshot(self.seen)
-        self.seen = snapshot.generation
-        self.ports.update(snapshot.records, quarantined=set())
+        changes = self.destinations.update(self.store, NodeConfig(Family.V4, NODE))
+        self.is_changed = self.ports.update(changes, quarantined=set())
         return self
 
 
@@ -102,20 +104,20 @@ def test_a_changed_port_replaces_the_old_one(cluster: StoreWithHealthChecks) -> 
 
 
 def test_changes_are_reported_once(cluster: StoreWithHealthChecks) -> None:
-    """``take_changed`` is true on the first call, then only after a port or a count changes."""
-    assert HealthCheckPortState(Family.V4).take_changed()
-    assert cluster.ports.take_changed()
-    assert not cluster.ports.take_changed()
+    """``update`` returns True on the first call, then only after a port or a count changes."""
+    assert HealthCheckPortState().update((), quarantined=set())
+    assert cluster.is_changed
+    assert not cluster.update().is_changed
     cluster.store.put_service(service("plain", "10.96.0.2"))
     cluster.update()
-    assert not cluster.ports.take_changed()
+    assert not cluster.is_changed
     cluster.store.put_slice(endpoint_slice(endpoint("10.0.0.2", node=NODE)))
     cluster.update()
-    assert not cluster.ports.take_changed()
+    assert not cluster.is_changed
     cluster.store.put_slice(endpoint_slice())
     cluster.update()
-    assert cluster.ports.take_changed()
+    assert cluster.is_changed
     cluster.store.put_service(service("plain", "10.96.0.3"))
     cluster.store.put_slice(endpoint_slice(endpoint("10.0.0.1", node=NODE)))
     cluster.update()
-    assert cluster.ports.take_changed()
+    assert cluster.is_changed

@@ -272,7 +272,7 @@ def test_a_huge_service_has_a_bounded_number_of_rules(port_count: int, count: in
     for state in (small, large):
         rules = RuleSet(NodeConfig(Family.V4, NODE))
         rules.comments = False  # shorten the rules, as the agent does in large clusters
-        rules.update(state.snapshot(0).records, state)
+        rules.update(state.changed_since(0), state)
         tables.append(desired_tables(rules)["nat"])
     alone, with_big = tables
 

@@ -4,7 +4,7 @@ The store keeps one *record* per Service, which also holds the Service's slices.
 the IP families whose rules it affects, and any *problems* (such as invalid fields) in the object.
 An update that affects rules also advances a counter, the *generation*.
 
-A *reader*, such as the code that syncs one IP family, calls ``snapshot(since)`` to get the records
+A *reader*, such as the code that syncs one IP family, calls ``changed_since`` to get the records
 that changed after the last generation it processed. ``forget(synced)`` discards the records that
 deletions have left empty, once all readers have seen them.
 """
@@ -33,7 +33,7 @@ def store() -> Store:
 
 def changed_names(store: Store, since: int) -> list[str]:
     """Return the names of the Services that changed after generation ``since``, newest first."""
-    return [record.key.name for record in store.snapshot(since).records]
+    return [record.key.name for record in store.changed_since(since)]
 
 
 def endpoint_ips(store: Store, name: str = "web", family: Family = V4) -> list[str]:
@@ -95,7 +95,7 @@ def test_a_snapshot_has_the_changed_records_newest_first(store: Store) -> None:
         store.put_service(service(name))
     assert changed_names(store, 0) == ["c", "b", "a"]
 
-    since = store.snapshot(0).generation
+    since = store.generation
     assert since == 3
     assert changed_names(store, since) == []
 
@@ -109,7 +109,7 @@ def test_a_snapshot_has_the_changed_records_newest_first(store: Store) -> None:
 def test_a_reader_that_failed_sees_the_change_again(store: Store) -> None:
     """Taking a snapshot doesn't consume changes, so a reader can retry from the same generation."""
     store.put_service(service("a"))
-    since = store.snapshot(0).generation
+    since = store.generation
     store.put_service(service("b"))
 
     assert changed_names(store, since) == ["b"]
@@ -468,11 +468,11 @@ def test_incremental_snapshots_add_up_to_a_fresh_store(
     mark, seen = 0, View()
     for operation, payload in [*operations, ("look", None)]:
         if operation == "look":
-            snapshot = store.snapshot(mark)
-            keys = {record.key for record in snapshot.records}
+            records = store.changed_since(mark)
+            keys = {record.key for record in records}
             seen = {at: known for at, known in seen.items() if at[0] not in keys}
             seen |= view_of(store, keys)
-            mark = snapshot.generation
+            mark = store.generation
             store.forget(dict.fromkeys(Family, mark))
 
             assert seen == model.view()

@@ -47,10 +47,10 @@ class CompiledStore:
 
     def update(self) -> set[str]:
         """Compile pending changes, and return the names of the Services whose rules changed."""
-        snapshot = self.store.snapshot(self.seen)
-        self.seen = snapshot.generation
+        records = self.store.changed_since(self.seen)
+        self.seen = self.store.generation
         self.rules.pending.clear()
-        self.rules.update(snapshot.records, self.store)
+        self.rules.update(records, self.store)
         return {service_key.name for service_key in self.rules.pending}
 
 

@@ -72,7 +72,7 @@ def test_nodes_start_at_different_endpoints() -> None:
     firsts = set()
     for number in range(20):
         rules = RuleSet(NodeConfig(Family.V4, f"node-{number}"))
-        rules.update(STORE.snapshot(0).records, STORE)
+        rules.update(STORE.changed_since(0), STORE)
         firsts.update(matching_rules(re.findall(f"-A {WEB} .*KUBE-SEP.*", render(rules)), 1))
 
     assert firsts == {0, 1, 2}
