@@ -22,18 +22,12 @@ class AlgorithmPolicy(NamedTuple):
 DEFAULT_ALGORITHMS = AlgorithmPolicy()
 
 
-class AlgorithmChoice(NamedTuple):
-    """The algorithm to use. If it isn't the requested one, ``problem`` explains why."""
-
-    algorithm: Algorithm
-    problem: str = ""
-
-
-def choose_algorithm(annotation: str | None, policy: AlgorithmPolicy) -> AlgorithmChoice:
+def choose_algorithm(annotation: str | None, policy: AlgorithmPolicy) -> tuple[Algorithm, str]:
     """Return the algorithm that a Service's ``onenth.dev/algorithm`` annotation selects.
 
     If ``annotation`` is None, the policy's default applies. An unknown or unsupported algorithm
-    always falls back to ``random``, which works in every proxy mode.
+    always falls back to ``random``, which works in every proxy mode. The second value then
+    explains why, and is otherwise empty.
     """
     requested = policy.default if annotation is None else annotation
     if requested not in tuple(Algorithm):
@@ -44,8 +38,8 @@ def choose_algorithm(annotation: str | None, policy: AlgorithmPolicy) -> Algorit
     algorithm = Algorithm(requested)
     if algorithm not in policy.supported:
         return _fallback(f"annotation {ANNOTATION_ALGORITHM}: {algorithm} requires nftables mode")
-    return AlgorithmChoice(algorithm)
+    return algorithm, ""
 
 
-def _fallback(reason: str) -> AlgorithmChoice:
-    return AlgorithmChoice(Algorithm.RANDOM, f"{reason}. Falling back to {Algorithm.RANDOM}")
+def _fallback(reason: str) -> tuple[Algorithm, str]:
+    return Algorithm.RANDOM, f"{reason}. Falling back to {Algorithm.RANDOM}"

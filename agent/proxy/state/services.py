@@ -147,11 +147,11 @@ def service_ports(
         return {}, make_problems(key, [Unserved(WHOLE_OBJECT, text)])
 
     annotation = (service.metadata.annotations or {}).get(ANNOTATION_ALGORITHM)
-    choice = choose_algorithm(annotation, algorithms)
-    reader = _ServiceReader(service, policy, choice.algorithm)
+    algorithm, algorithm_problem = choose_algorithm(annotation, algorithms)
+    reader = _ServiceReader(service, policy, algorithm)
     ports = {family: reader.ports(family) for family in reader.cluster_ips}
 
-    annotation_texts = filter(None, (choice.problem, *_check_annotations(service)))
+    annotation_texts = filter(None, (algorithm_problem, *_check_annotations(service)))
     addresses = reader.addresses
     excess = dict.fromkeys((*reader.excess, *addresses.excess))
     return ports, (

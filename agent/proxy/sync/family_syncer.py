@@ -76,6 +76,7 @@ class FamilySyncer(ABC):
     desired rules, so they are only meaningful while ``needs_full`` is False and no repair is due.
 
     Attributes:
+        needs_full: Whether the next sync will be a full one.
         quarantine: The Services whose rules the kernel has rejected.
         writer: Divides each update into transactions.
     """
@@ -89,12 +90,7 @@ class FamilySyncer(ABC):
         rules.quarantined = self.quarantine.entries.keys()
         rules.unprotected = self.quarantine.unprotected
         self._cursor = Cursor()
-        self._needs_full = True
-
-    @property
-    def needs_full(self) -> bool:
-        """Whether the next sync will be a full one."""
-        return self._needs_full
+        self.needs_full = True
 
     @property
     def node(self) -> NodeConfig:
@@ -115,16 +111,16 @@ class FamilySyncer(ABC):
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Recompile all Services for a new node configuration, and make the next sync full."""
         self._rules.recompile(store, node)
-        self._needs_full = True
+        self.needs_full = True
 
     def request_repair(self, drift: Sequence[Drift]) -> None:
         """Make the next sync revert ``drift``."""
         if not self._repair_in_place(drift):
-            self._needs_full = True
+            self.needs_full = True
 
     def distrust_rules(self) -> None:
         """Make the next sync full, because the rules can't be checked."""
-        self._needs_full = True
+        self.needs_full = True
 
     def sync(self, store: Store) -> SyncResult:
         """Bring the kernel's rules up to date with the Services and endpoints in ``store``.
@@ -133,8 +129,8 @@ class FamilySyncer(ABC):
             RestoreError: A write failed, and no Service is to blame.
             KernelError: The kernel's chains could not be listed.
         """
-        result = SyncResult(full=self._needs_full)
-        self._needs_full = True  # until this sync has succeeded
+        result = SyncResult(full=self.needs_full)
+        self.needs_full = True  # until this sync has succeeded
         result.services = self._compile(store, self.take_changed(store))
         if result.full:
             self._start_full_sync(store, result)
@@ -149,7 +145,7 @@ class FamilySyncer(ABC):
 
         result.quarantined = self.quarantine.start_backoffs()
         self.writer.sync_succeeded()
-        self._needs_full = False
+        self.needs_full = False
         return result
 
     def take_changed(self, store: Store) -> list[ServiceRecord]:

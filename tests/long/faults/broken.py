@@ -53,7 +53,7 @@ def _loses_failed_changes() -> None:
             return sync(self, store)
         except RestoreError:
             self._doubtful.clear()
-            self._needs_full = False
+            self.needs_full = False
             return family_syncer.SyncResult(full=False)
 
     _replace(IptablesSyncer, "sync", forgetful)
@@ -68,7 +68,7 @@ def _loses_failed_changes_nftables() -> None:
             return sync(self, store)
         except RestoreError:
             self.rules.accept()
-            self._needs_full = False
+            self.needs_full = False
             raise
 
     _replace(NftablesSyncer, "sync", forgetful)
