@@ -30,9 +30,9 @@ from agent.proxy.config.value_types import (
     POSITIVE_DURATION,
     URL,
     GoInteger,
+    HostPort,
     cidrs,
     cidrs_and_keywords,
-    host_port,
 )
 from agent.proxy.state.algorithms import AlgorithmPolicy
 from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
@@ -273,14 +273,14 @@ class Config:
         "--healthz-bind-address",
         "Address for /healthz, /livez and /readyz. An empty value disables them.",
         "0.0.0.0:10256",
-        host_port(10256, "healthz_port"),
+        HostPort(10256, "healthz_port"),
     )
     metrics_bind_address: str = setting(
         "--metrics-bind-address",
         "Address for /metrics. An empty value disables it. To scrape from another machine, use an "
         "address that it can reach, such as `0.0.0.0:10249`.",
         "127.0.0.1:10249",
-        host_port(10249, "metrics_port"),
+        HostPort(10249, "metrics_port"),
     )
     metrics_service_names: bool = setting(
         "--metrics-service-names",

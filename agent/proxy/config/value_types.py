@@ -91,15 +91,20 @@ def _parse_integer(text: str) -> int:
     return int(float(text))
 
 
-class _HostPort(ValueType):
-    """A listen address in ``IP:port`` form.
+class HostPort(ValueType):
+    """A listen address, normalized to ``IP:port``.
 
-    ``port_option`` names the deprecated kube-proxy flag that supplies the port if the address has
-    none. It is a click parameter name, such as ``healthz_port`` for ``--healthz-port``.
+    An omitted host, as in ``:10249``, means ``[::]``. An empty string stays empty.
+
+    Args:
+        default_port: The port to use if the address has none.
+        port_option: The click parameter name of a deprecated kube-proxy flag, such as
+            ``healthz_port`` for ``--healthz-port``.
     """
 
-    def __init__(self, read: Callable[[str], object], port_option: str) -> None:
-        super().__init__("IP:port", read)
+    def __init__(self, default_port: int, port_option: str) -> None:
+        super().__init__("IP:port", self._normalize)
+        self._default_port = default_port
         self._port_option = port_option
 
     def convert(
@@ -110,6 +115,22 @@ class _HostPort(ValueType):
         if port and parse_ip(value):
             value = f"{bracketed(value)}:{port}"
         return super().convert(value, param, ctx)
+
+    def _normalize(self, text: str) -> str:
+        if not text:
+            return ""
+
+        host = text
+        port = self._default_port
+        match = None if parse_ip(text) else _HOST_PORT.fullmatch(text)
+        if match:
+            host = match["v6"] or match["v4"] or "::"
+            port = int(match["port6"] or match["port"] or port)
+
+        address = parse_ip(host)
+        if address is None or port > 65535:
+            raise ValueError(f'{text!r} is not IP:port, such as "127.0.0.1:10249" or ":10249"')
+        return f"{bracketed(address[1])}:{port}"
 
 
 def parse_duration(text: str) -> float:
@@ -153,36 +174,6 @@ def as_text(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return str(getattr(value, "value", value))  # unwrap enum members
-
-
-def host_port(default_port: int, port_option: str) -> ValueType:
-    """Return a parameter type for a listen address, normalized to ``IP:port``.
-
-    An omitted host, as in ``:10249``, means ``[::]``. An empty string stays empty.
-
-    Args:
-        default_port: The port to use if the address has none.
-        port_option: The click parameter name of a port flag, such as ``healthz_port`` for
-            ``--healthz-port``. If set, that flag overrides ``default_port`` for a bare IP.
-    """
-
-    def read(text: str) -> str:
-        if not text:
-            return ""
-
-        host = text
-        port = default_port
-        match = None if parse_ip(text) else _HOST_PORT.fullmatch(text)
-        if match:
-            host = match["v6"] or match["v4"] or "::"
-            port = int(match["port6"] or match["port"] or default_port)
-
-        address = parse_ip(host)
-        if address is None or port > 65535:
-            raise ValueError(f'{text!r} is not IP:port, such as "127.0.0.1:10249" or ":10249"')
-        return f"[{address[1]}]:{port}" if address[0] is Family.V6 else f"{address[1]}:{port}"
-
-    return _HostPort(read, port_option)
 
 
 def cidrs(*keywords: str, allow_ips: bool = False) -> ValueType:
