@@ -29,3 +29,12 @@ def test_the_error_names_a_typing_mistake_without_quoting_the_file(
 
     with pytest.raises(ValueError, match=f"^{message}$"):
         read_files([path])
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+def test_an_encoding_that_yaml_cannot_tell_is_named(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "kubeconfig"
+    path.write_text("kind: Config", encoding)
+
+    with pytest.raises(ValueError, match="another encoding; save it as UTF-8"):
+        read_files([path])

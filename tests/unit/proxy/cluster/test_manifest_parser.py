@@ -293,3 +293,10 @@ def test_an_error_in_json_is_not_blamed_on_its_tabs() -> None:
         parse('{\n\t"kind": "Node"\n\t"spec": {}\n}')
 
     assert "tab" not in str(caught.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("text", ["kind: Service", '{"kind": "Service"}'])
+def test_an_encoding_that_yaml_cannot_tell_is_named(text: str, encoding: str) -> None:
+    with pytest.raises(ManifestError, match="another encoding; save it as UTF-8"):
+        parse(text.encode(encoding))
