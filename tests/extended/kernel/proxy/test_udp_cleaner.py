@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import KernelError
 from agent.linux import conntrack
+from agent.proxy.conntrack.cleaner import UntranslatedCleaner
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import Gap
@@ -263,3 +264,13 @@ def test_a_failed_scan_loses_nothing_although_another_is_pending(node: Node) -> 
         assert node.cleaner.step() is not None
 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
+
+
+@pytest.mark.parametrize(("endpoints", "is_kept"), [([], True), ([A], False)])
+def test_a_server_on_the_node_keeps_its_flow_unless_there_are_endpoints(node, endpoints, is_kept):
+    """Another program's commit may have been a flush, during which that server answered."""
+    node.cleaner = UntranslatedCleaner(lambda *_: None)
+    event = node.services.put(*endpoints, protocol="UDP", **EXPOSED)
+    node.cleaner.observe(event._replace(gap=Gap.SUSPECTED))
+
+    assert node.keeps((NODE_PORT, NODE_PORT)) is is_kept
