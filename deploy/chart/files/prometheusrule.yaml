@@ -99,10 +99,12 @@ spec:
             description: If another program changes the rules, the repair may be late. Run `onenth status` on the node to see why.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthchecksfailing
         - alert: OnenthServiceFailing
-          # Connections failed in six of the last nine minutes, and still do. A client that calls
-          # every 90 s gets there, but a few short outages or a check every two minutes don't.
+          # Connections failed in eight of the last twelve minutes, and still do. A client that
+          # calls every 90 s gets there, but a few short outages or a check every two minutes don't.
           # Unlike rate(), comparing with a minute ago also sees a series' first value. Without a
           # Service's name, each node is judged alone, or stray failures would add up.
+          # min_over_time keeps a stray failure from reviving the alert. `for` would too, but it
+          # would also let the alert begin two minutes after the last failure.
           expr: |-
             count by (service_namespace, service_name, service_port, reason) (count_over_time((
               count by (service_namespace, service_name, service_port, reason) (
@@ -112,11 +114,10 @@ spec:
                 onenth_service_failures_total{job="onenth",service_name=""} > 0
                 unless onenth_service_failures_total == onenth_service_failures_total offset 1m
               )
-            )[9m:1m]) >= 6)
-            and sum by (service_namespace, service_name, service_port, reason) (increase(
+            )[12m:1m]) >= 8)
+            and min_over_time(sum by (service_namespace, service_name, service_port, reason) (increase(
               onenth_service_failures_total{job="onenth",reason=~"no_endpoints|no_local_endpoints|refused|unanswered"}[2m]
-            )) > 0
-          for: 2m
+            ))[150s:30s]) > 0
           labels: {severity: warning}
           annotations:
             summary: "Connections to {{ if $labels.service_name }}{{ $labels.service_namespace }}/{{ $labels.service_name }} {{ $labels.service_port }}{{ else }}a Service{{ end }} keep failing ({{ $labels.reason }})."

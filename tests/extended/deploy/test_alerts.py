@@ -359,6 +359,7 @@ def test_a_client_that_keeps_failing_fires_the_alert_without_a_break(
 
 HARMLESS = {
     "a Job waits three minutes": range(50, 230, 2),
+    "six minutes without endpoints": range(50, 410, 2),
     "a check every two minutes": range(1, 1800, 120),
     "three rollouts": [start + n for start in (50, 170, 290) for n in range(20)],
 }
@@ -374,6 +375,24 @@ def test_short_outages_and_stray_failures_fire_no_alert(
         for is_named in (True, False)
     }
     query_has(promtool, directory, series, interval, (fired(30), 30, 0))
+
+
+@pytest.mark.parametrize("interval", [15, 30, 60])
+def test_the_alert_does_not_begin_after_a_quiet_minute(
+    promtool: str, directory: Path, interval: int
+) -> None:
+    series = {
+        failing().replace("web", f"until-{end}"): counter(range(50, end, 2), interval)
+        for end in range(300, 600, 20)
+    }
+    firing = 'ALERTS{alertname="OnenthServiceFailing", alertstate="firing"}'
+    began = f"({firing} unless {firing} offset 30s)"
+    late = f"({began} and on (service_name) ({FAILURES} == {FAILURES} offset 1m))"
+    checks = (
+        (f"count_over_time({began}[15m:30s]) > bool 0", 15, 8),
+        (f"count_over_time({late}[15m:30s])", 15, 0),
+    )
+    query_has(promtool, directory, series, interval, *checks)
 
 
 def test_the_alert_ends_with_the_outage_and_a_stray_failure_does_not_revive_it(
