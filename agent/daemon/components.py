@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from agent.addresses import Family
 from agent.daemon.event_queue import EventQueue
-from agent.daemon.failover import Failover, make_failover
+from agent.daemon.failover import make_failover
 from agent.daemon.full_audit import FullAudit
 from agent.daemon.preflight import PreparedNode
 from agent.daemon.reporting import Reporting, health_timeout
@@ -76,7 +76,16 @@ class Components:
         cleanups.callback(self.watchdog.close)
 
         self.reporting = Reporting(node, self._store, client, self.watchdog)
-        self.failover = self._make_failover(client)
+        self.failover = make_failover(
+            config,
+            node.families,
+            client=client,
+            ruleset=self._ruleset,
+            metrics=self.reporting.metrics,
+            report=self._publish,
+            submit=events.put,
+        )
+        cleanups.callback(self.failover.close)
         self._source = self._make_source(client)
         self.cleaners = self._make_cleaners()
         self._observers: list[Observer] = [
@@ -112,19 +121,6 @@ class Components:
     def _publish(self, event: SyncEvent) -> None:
         for observer in self._observers:
             observer.observe(event)
-
-    def _make_failover(self, client: Client | None) -> Failover:
-        failover = make_failover(
-            self._config,
-            self._node.families,
-            client=client,
-            ruleset=self._ruleset,
-            metrics=self.reporting.metrics,
-            report=self._publish,
-            submit=self._events.put,
-        )
-        self._cleanups.callback(failover.close)
-        return failover
 
     def _make_source(self, client: Client | None) -> ApiSource | ManifestSource:
         name = self._node.settings.name

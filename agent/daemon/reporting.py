@@ -29,7 +29,7 @@ from agent.report.http.file_descriptors import max_listeners, raise_open_files_l
 from agent.report.http.http_server import HttpServer, Limits
 from agent.report.http.responses import constant
 from agent.report.metrics.catalog import Metrics
-from agent.report.metrics.route import metrics_route
+from agent.report.metrics.route import MetricsRoute
 from agent.report.metrics.watches import WatchMetrics
 from agent.report.reporters.reporter import Reporter
 from agent.report.service_events import count_nodes
@@ -188,6 +188,6 @@ class Reporting:
             if self._has_status_page() and (loopback := status_address(address)) != address:
                 yield HttpServer("status", loopback, dict(routes), limits=limits)
             routes["/healthz"] = constant("ok")
-            routes["/metrics"] = metrics_route(self.metrics.registry)
+            routes["/metrics"] = MetricsRoute(self.metrics.registry)
             routes["/proxyMode"] = constant(self._node.mode.name)
             yield HttpServer("metrics", address, routes, hard_fail=hard_fail, limits=limits)

@@ -154,12 +154,9 @@ class TableSyncer:
             self._write()
         return self.is_intact and self._elements.has_pending
 
-    def find_drift(self, max_elements: float = math.inf) -> list[Drift]:
-        """Compare the rules and elements with what was written. Call this if ``is_complete``.
-
-        ``TableAuditor.find_drift`` describes ``max_elements``. Raises KernelError on failure.
-        """
-        return self._auditor.find_drift(max_elements)
+    def find_drift(self) -> list[Drift]:
+        """Audit the whole table. Call this if ``is_complete``. Raises KernelError on failure."""
+        return self._auditor.find_drift()
 
     def stop(self) -> None:
         """Delete all alternates at shutdown.

@@ -13,22 +13,18 @@ from aiohttp import hdrs, web
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
-from agent.report.http.responses import Document, Handler, header
+from agent.report.http.responses import Document, header
 
 #: After a scrape, delay the next one by this multiple of the CPU time used. This limits scraping to
 #: a quarter of a core.
 _DELAY_FACTOR = 3
 
 
-def metrics_route(registry: CollectorRegistry) -> Handler:
-    """Return a ``/metrics`` handler that honors the Accept and Accept-Encoding headers."""
-    return _ScrapeHandler(registry).handle
+class MetricsRoute:
+    """The ``/metrics`` handler, which honors the Accept and Accept-Encoding headers.
 
-
-class _ScrapeHandler:
-    """Runs scrapes one at a time on the event loop's single-threaded executor.
-
-    The executor's queue holds at most one scrape per client IP, so no client can starve the rest.
+    Scrapes run one at a time on the event loop's single-threaded executor. Its queue holds at most
+    one scrape per client IP, so no client can starve the rest.
     """
 
     def __init__(self, registry: CollectorRegistry) -> None:
@@ -36,7 +32,8 @@ class _ScrapeHandler:
         self._locks = weakref.WeakValueDictionary[str | None, asyncio.Lock]()
         self._paused_until = 0.0
 
-    async def handle(self, request: web.BaseRequest) -> web.Response:
+    async def __call__(self, request: web.BaseRequest) -> web.Response:
+        """Respond to one scrape."""
         async with self._locks.setdefault(request.remote, asyncio.Lock()):
             return await asyncio.to_thread(self._collect, request)
 

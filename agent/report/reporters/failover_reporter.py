@@ -23,6 +23,7 @@ _LINE_BURST = 50
 #: is needed because anyone who can write EndpointSlices can invent any number of node names.
 _MAX_NAMES = 100
 _MAX_EJECTED_NAMES = 5
+_SUSPENSION_REASON = "the node is back after an outage, but none of its pods responds yet"
 _ADDRESS_ADVICE = {
     AddressProblem.UNREADABLE: (
         "the agent cannot read Nodes; check that it can reach the API server"
@@ -100,7 +101,9 @@ class FailoverReporter:
         before = set(self.other_nodes.ejected)
         ejected = set(event.ejected_nodes)
         for name in sorted(ejected - before):
-            self._report_ejection(name, states[name])
+            self._out.metrics.failover_ejections.inc()
+            why = {"reason": _SUSPENSION_REASON} if states[name] is NodeState.SUSPENDED else {}
+            self._log_rate_limited(log.warning, "node ejected", node=name, **why)
         for name in sorted((before - ejected) & states.keys()):
             self._log_rate_limited(log.info, "node restored", node=name)
         for name in sorted(before & problems.keys()):
@@ -150,14 +153,6 @@ class FailoverReporter:
             endpoint=event.endpoint,
             count=event.number,
         )
-
-    def _report_ejection(self, name: str, state: NodeState) -> None:
-        self._out.metrics.failover_ejections.inc()
-        if state is NodeState.SUSPENDED:
-            reason = "the node is back after an outage, but none of its pods responds yet"
-            self._log_rate_limited(log.warning, "node ejected", node=name, reason=reason)
-            return
-        self._log_rate_limited(log.warning, "node ejected", node=name)
 
     def _log_rate_limited(self, write: Callable[..., None], event: str, **fields: object) -> None:
         """Log a line if the rate limit allows, noting how many were dropped just before it."""

@@ -4,6 +4,7 @@ import msgspec
 
 from agent import logs
 from agent.conditions import case_of
+from agent.proxy.state.model import DetectLocal
 from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
 from agent.report.conditions import ProxyCondition
@@ -12,6 +13,13 @@ from agent.report.reporters.outputs import Outputs
 from agent.report.status.document import MAX_ERROR_CHARS
 
 log = logs.get()
+
+_POD_DETECTION = {
+    None: "not detected: no traffic is treated as coming from pods",
+    DetectLocal.CIDR: "detected by source CIDR",
+    DetectLocal.BRIDGE: "detected by bridge",
+    DetectLocal.PREFIX: "detected by interface name prefix",
+}
 
 
 class NodeReporter:
@@ -29,7 +37,10 @@ class NodeReporter:
             case events.NodeChanged(info):
                 self._node_changed(info)
             case events.NodeConfigChanged(view):
-                self._out.statuses[view.family].set_node(view)
+                status = self._out.statuses[view.family]
+                status.node_ip = view.ip
+                detection = _POD_DETECTION[view.detect_local]
+                status.pod_detection = f"{detection} {view.detect_value}".rstrip()
                 settings = msgspec.to_builtins(view) | {"failover": str(view.failover)}
                 self._out.record(log.info, "node settings", **settings)
             case events.ConflictChanged():

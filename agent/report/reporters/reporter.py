@@ -153,7 +153,7 @@ class Reporter:
     def status(self, about: str = "") -> Status:
         """Return a snapshot of the current status, as served on ``/statusz``.
 
-        ``about`` is as in ``InvalidObjects.status``.
+        ``about`` is as in ``ObjectReporter.invalid_objects``.
         """
         with self._lock:
             families = tuple(map(self._family_status, self._statuses))
@@ -169,8 +169,8 @@ class Reporter:
                 started=rfc3339(self._started),
                 pending={kind.value: self._syncs.pending_count(kind) for kind in kinds},
                 families=families,
-                invalid_objects=self._objects.invalid.status(about),
-                unserved=self._objects.invalid.unserved(),
+                invalid_objects=self._objects.invalid_objects(about),
+                unserved=self._objects.unserved(),
                 events=tuple(self._journal.events),
                 event_counts=dict(sorted(self._journal.counts.items())),
                 other_nodes=self._failover.other_nodes,

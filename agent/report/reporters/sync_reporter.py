@@ -140,7 +140,10 @@ class SyncReporter:
         self._out.conditions.set(ProxyCondition.SYNC_FAILING, {}, family)
         self._out.conditions.set(ProxyCondition.UNUSED_FAMILY_FAILING, {}, family)
         statistics = self._statistics[family] = event.syncer.statistics()
-        state.status.set_rules(statistics)
+        state.status.services = len(statistics.services)
+        state.status.endpoints = statistics.endpoints
+        state.status.rules = statistics.rules
+        state.status.dispatch = statistics.layout
 
         self._out.metrics.measure_sync(event, statistics, now)
         self._out.metrics.measure_totals(self._statistics.values())

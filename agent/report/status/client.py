@@ -42,7 +42,7 @@ def fetch_status(
     """Get the status from ``url`` or, if that is empty, from the agent on this node.
 
     Returns the HTTP status code and the body, for ``decode``. ``about`` is as in
-    ``InvalidObjects.status``. Raises LocalHttpError if no agent responds.
+    ``Reporter.status``. Raises LocalHttpError if no agent responds.
     """
     path = "/statusz?" + urlencode({"about": about}, errors="replace") if about else "/statusz"
     if url:

@@ -12,8 +12,6 @@ from agent.addresses import Family, split_endpoint
 from agent.conditions import Condition
 from agent.proxy.state.external_addresses import ClosedFamily, IgnoredAddress
 from agent.proxy.state.failures import InvalidFlow, severity, take_turns
-from agent.proxy.state.model import DetectLocal, NodeConfig
-from agent.proxy.sync.family_syncer import RuleStatistics
 
 #: Error messages are truncated to this length.
 MAX_ERROR_CHARS = 500
@@ -28,12 +26,6 @@ MAX_LISTED = 100
 _RECENCY_SECONDS = 10
 #: An outage ends after this long without a failure.
 QUIET_SECONDS = 60
-_POD_DETECTION = {
-    None: "not detected: no traffic is treated as coming from pods",
-    DetectLocal.CIDR: "detected by source CIDR",
-    DetectLocal.BRIDGE: "detected by bridge",
-    DetectLocal.PREFIX: "detected by interface name prefix",
-}
 
 
 class AgentState(enum.Enum):
@@ -135,18 +127,6 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     failover: str = ""  # the agent's ``failover`` setting: none, retry, eject or full
     failover_pending: bool = False  # the first write of the failover table hasn't finished
     ejected: dict[str, tuple[str, ...]] = {}  # IPs of the ejected endpoints, by Service
-
-    def set_node(self, node: NodeConfig) -> None:
-        """Record the node's IP and how traffic from pods is detected."""
-        self.node_ip = node.ip
-        self.pod_detection = f"{_POD_DETECTION[node.detect_local]} {node.detect_value}".rstrip()
-
-    def set_rules(self, statistics: RuleStatistics) -> None:
-        """Record the Service, endpoint and rule counts and the rule layout after a sync."""
-        self.services = len(statistics.services)
-        self.endpoints = statistics.endpoints
-        self.rules = statistics.rules
-        self.dispatch = statistics.layout
 
 
 class UnprotectedNodes(msgspec.Struct, frozen=True, rename="camel"):

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from agent.report.http.http_server import HttpServer, Limits
 from agent.report.http.responses import constant
-from agent.report.metrics.route import metrics_route
+from agent.report.metrics.route import MetricsRoute
 from tests.long.soak import flooder
 from tests.support.paths import ROOT
 from tests.support.report.serving import ANY_PORT, ask, serving
@@ -123,7 +123,7 @@ def slow_metrics(collector: SlowCollector) -> Iterator[int]:
     """Serve /metrics from ``collector`` and /healthz on the same port, and yield the port."""
     registry = CollectorRegistry()
     registry.register(collector)
-    routes = {"/metrics": metrics_route(registry), "/healthz": constant("ok")}
+    routes = {"/metrics": MetricsRoute(registry), "/healthz": constant("ok")}
     with serving(HttpServer("test", ANY_PORT, routes, limits=Limits(seconds=60))) as port:
         try:
             yield port

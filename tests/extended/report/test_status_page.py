@@ -25,6 +25,7 @@ from tests.support import decoded as cluster
 from tests.support.report import chromium
 from tests.support.report.conditions import provoke
 from tests.support.report.reporting_harness import ReportingHarness
+from tests.support.report.serving import port_of
 
 HTML = "<img/src=x/onerror=document.title='broken'>&amp;"
 
@@ -132,7 +133,9 @@ def _page() -> Iterator[Page]:
         server = HttpServer("status", "127.0.0.1:0", routes)
         server.start()
         stack.callback(server.stop)
-        page = stack.enter_context(chromium.open_page(f"http://127.0.0.1:{server.port}/statusz"))
+        page = stack.enter_context(
+            chromium.open_page(f"http://127.0.0.1:{port_of(server)}/statusz")
+        )
         page.locator("#list a").first.wait_for()
         yield page
 
@@ -198,7 +201,7 @@ def test_the_page_shows_every_condition() -> None:
     server = HttpServer("status", "127.0.0.1:0", routes)
     server.start()
     try:
-        with chromium.open_page(f"http://127.0.0.1:{server.port}/statusz") as page:
+        with chromium.open_page(f"http://127.0.0.1:{port_of(server)}/statusz") as page:
             assert len({each.reason for each in status.conditions}) == len(CONDITIONS)
             for each in status.conditions:
                 expect(page.locator("#problems")).to_contain_text(each.summary + each.details[0])

@@ -36,13 +36,19 @@ def _can_bind(port: int) -> bool:
     return True
 
 
+def port_of(server: HttpServer) -> int | None:
+    """Return the port that a server has bound, or None if it isn't listening."""
+    return next((sock.getsockname()[1] for sock in list(server.sockets.values())), None)
+
+
 @contextlib.contextmanager
 def serving(server: HttpServer) -> Iterator[int]:
     """Run a server during the block, and yield its port."""
     server.start()
     try:
-        assert server.port is not None
-        yield server.port
+        port = port_of(server)
+        assert port is not None
+        yield port
     finally:
         server.stop()
 

@@ -26,6 +26,7 @@ from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
 from tests.support.report.conditions import active
 from tests.support.report.reporting_harness import ReportingHarness
+from tests.support.report.serving import port_of
 
 
 @pytest.fixture(name="harness")
@@ -50,8 +51,8 @@ def _server(harness: ReportingHarness) -> Iterator[str]:
     with structlog.testing.capture_logs():
         server = HttpServer("status", "127.0.0.1:0", status_routes(harness.reporter.status))
         server.start()
-        assert server.port is not None
-        yield f"http://127.0.0.1:{server.port}"
+        assert port_of(server) is not None
+        yield f"http://127.0.0.1:{port_of(server)}"
         server.stop()
 
 
@@ -137,7 +138,7 @@ def _probes() -> Iterator[str]:
     routes = {"/livez": constant("ok\n"), "/readyz": not_ready}
     server = HttpServer("health", "127.0.0.1:0", routes)
     server.start()
-    yield f"127.0.0.1:{server.port}"
+    yield f"127.0.0.1:{port_of(server)}"
     server.stop()
 
 

@@ -243,7 +243,7 @@ def test_a_huge_table_is_audited_for_flushed_sets_without_reading_them(harness: 
     harness.table.present = {item for item in harness.table.present if item[0] != "retry-tcp"}
 
     with mock.patch.object(harness.table, "elements", side_effect=KernelError("timed out")):
-        drift = harness.syncer.find_drift(max_elements=1)
+        drift = harness.syncer._auditor.find_drift(max_elements=1)
 
     assert [item.chain for item in drift] == ["retry-tcp"]
 

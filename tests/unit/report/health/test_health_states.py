@@ -25,7 +25,7 @@ from agent.report.http.http_server import HttpServer
 from agent.report.metrics.catalog import Metrics
 from tests.support.decoded import node
 from tests.support.report.health import fail_sync, finish_lists, finish_sync, request_sync
-from tests.support.report.serving import free_ports
+from tests.support.report.serving import free_ports, port_of
 from tests.support.wait import DEADLINE
 
 TIMEOUT = 60.0
@@ -252,7 +252,7 @@ def _agent() -> Iterator[Agent]:
 @pytest.mark.parametrize("row", TABLE, ids=[row.state for row in TABLE])
 def test_each_port_returns_the_expected_status_in_each_state(agent: Agent, row: Row) -> None:
     row.scenario(agent)
-    port = agent.server.port
+    port = port_of(agent.server)
     assert port is not None
     (check,) = free_ports(1)
     statuses = {path: get_status(port, f"/{path}") for path in ("healthz", "livez", "readyz")}
