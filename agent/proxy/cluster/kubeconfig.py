@@ -9,6 +9,7 @@ Everything here raises ValueError if a kubeconfig is invalid.
 https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files
 """
 
+import contextlib
 import functools
 import os
 import re
@@ -122,6 +123,9 @@ def _parse(path: Path) -> _File:
 
 
 def _decode(data: bytes) -> Any:
+    # Try JSON first, because YAML rejects the surrogate pairs that it may escape an emoji with.
+    with contextlib.suppress(ValueError):
+        return msgspec.json.decode(data)
     try:
         return next(yaml.load_all(data, _Loader), None)  # client-go ignores further documents
     except yaml.YAMLError as error:

@@ -1,5 +1,6 @@
 """Tests for kubeconfig files as people type them."""
 
+import json
 import re
 from pathlib import Path
 
@@ -38,3 +39,10 @@ def test_an_encoding_that_yaml_cannot_tell_is_named(tmp_path: Path, encoding: st
 
     with pytest.raises(ValueError, match="another encoding; save it as UTF-8"):
         read_files([path])
+
+
+def test_json_may_escape_an_emoji(tmp_path: Path) -> None:
+    path = tmp_path / "kubeconfig"
+    path.write_text(json.dumps({"current-context": "prod \N{ROCKET}"}), "utf-8")
+
+    assert read_files([path]).current_context == "prod \N{ROCKET}"
