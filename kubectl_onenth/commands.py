@@ -24,8 +24,10 @@ from kubectl_onenth.options import (
     cluster_options,
 )
 from kubectl_onenth.reports.cluster_report import ClusterReport, OverallResult
+from kubectl_onenth.reports.failing_services import ClientNames
 
 #: ``top`` lists the nodes again after this long, plus some time for each, as the list costs more.
+#: The pods that it has listed to name clients are kept for just as long.
 _NODE_LIST_SECONDS = 15.0
 _SECONDS_PER_NODE = 0.1
 _POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9][a-z0-9.-]*)")
@@ -189,14 +191,18 @@ def top(
         invocation.agent_runner.client.require_namespace(name)
 
     runner, nodes, read_at = invocation.agent_runner, invocation.nodes(), time.monotonic()
+    clients = ClientNames(runner.client.pods)
     may_sample = not (all_nodes or invocation.node_names)
 
     def measure() -> ClusterReport:
-        nonlocal nodes, read_at
+        nonlocal nodes, read_at, clients
         if time.monotonic() - read_at > _NODE_LIST_SECONDS + len(nodes) * _SECONDS_PER_NODE:
             nodes, read_at = invocation.nodes(), time.monotonic()
+            clients = ClientNames(runner.client.pods)
         runner.forget_dead_nodes()
-        return node_commands.count_connections(runner, nodes, name, interval, may_sample=may_sample)
+        return node_commands.count_connections(
+            runner, nodes, name, interval, clients=clients, may_sample=may_sample
+        )
 
     if invocation.terminal.can_refresh and not once:
         invocation.terminal.refresh(measure, interval)

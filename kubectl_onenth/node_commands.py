@@ -68,9 +68,7 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
     """Collect the status of each node's agent."""
     decode = functools.partial(decode_json, kind=NodeStatus)
     responses = _run_on_nodes(agent_runner, nodes, ["status", JSON], decode)
-    clients = ClientNames(
-        lambda node: agent_runner.client.pods("", field_selector=f"spec.nodeName={node}")
-    )
+    clients = ClientNames(agent_runner.client.pods)
     versions = {node.name: each.version for node in nodes if (each := agent_runner.identity(node))}
     return status_report([(node, responses[node.name]) for node in nodes], clients, versions)
 
@@ -81,6 +79,7 @@ def count_connections(
     name: str,
     interval: float,
     *,
+    clients: ClientNames,
     may_sample: bool,
 ) -> TopReport:
     """Count connections on each node for ``interval`` seconds, and sum them per endpoint.
@@ -105,7 +104,7 @@ def count_connections(
     arguments = ["top", JSON, "--once", f"--interval={interval}", selection]
     decode = functools.partial(decode_json, kind=NodeConnections)
     responses = _run_on_nodes(agent_runner, nodes, arguments, decode, duration=interval)
-    return top_report(responses, name, service).of_sample(sample)
+    return top_report(responses, name, service, clients).of_sample(sample)
 
 
 def _run_on_nodes[T](

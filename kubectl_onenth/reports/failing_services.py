@@ -32,19 +32,19 @@ class FailingRow(FailureCount, frozen=True, kw_only=True):
 class ClientNames:
     """Names the clients that are pods on the node that reports them.
 
-    ``pods_on`` lists one node's pods. The API server has an index for that, whereas it would go
-    through all pods to find an IP.
+    ``list_pods`` is ``ClusterClient.pods``. We list one node's pods, because the API server has an
+    index for that, whereas it would go through all pods to find an IP.
     """
 
-    def __init__(self, pods_on: Callable[[str], Sequence[PodObject]]) -> None:
-        self._pods_on = pods_on
+    def __init__(self, list_pods: Callable[..., Sequence[PodObject]]) -> None:
+        self._list_pods = list_pods
         self._pods: dict[str, Sequence[PodObject]] = {}
 
     def name(self, ip: str, node: str, until: str) -> str:
         """Return the pod that had ``ip`` at the time ``until`` ("" for now), or else the IP."""
         if node not in self._pods and len(self._pods) < _MAX_NODE_LOOKUPS:
             try:
-                self._pods[node] = self._pods_on(node)
+                self._pods[node] = self._list_pods("", field_selector=f"spec.nodeName={node}")
             except InspectionError:  # the IP will have to do
                 self._pods[node] = ()
 

@@ -188,10 +188,12 @@ def _notes(status: Status) -> Iterator[str]:
     for invalid in status.invalid_objects:
         if reasons := [text for text in invalid.reasons if (invalid.object, text) not in unserved]:
             yield f"{invalid.kind} {invalid.object}: {'; '.join(reasons)}"
-    if names := status.other_nodes.unanswered_names:
-        yield f"no reply to probes from {abbreviate_list(names)}: {UNANSWERED_ADVICE}"
-    for group in status.other_nodes.unprotected:
-        yield f"failover leaves {abbreviate_list(group.names)} unprotected: {group.advice}"
+    others = status.other_nodes
+    if names := abbreviate_list(others.unanswered_names, total=others.unanswered):
+        yield f"no reply to probes from {names}: {UNANSWERED_ADVICE}"
+    for group in others.unprotected:
+        names = abbreviate_list(group.names, total=group.count)
+        yield f"failover leaves {names} unprotected: {group.advice}"
     if status.failures_not_counted:
         yield f"failed connections are not counted, as {status.failures_not_counted}"
 

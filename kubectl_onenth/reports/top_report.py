@@ -13,6 +13,7 @@ from agent.text import pluralize, truncate
 from kubectl_onenth.objects.service_facts import ServiceFacts
 from kubectl_onenth.reports.cluster_report import ClusterReport, assess
 from kubectl_onenth.reports.failing_services import (
+    ClientNames,
     FailingRow,
     check_failing,
     failing_lines,
@@ -128,7 +129,10 @@ class TopReport(ClusterReport, frozen=True):
 
 
 def top_report(
-    responses: Mapping[str, NodeConnections | NoResponse], name: str, service: ServiceFacts | None
+    responses: Mapping[str, NodeConnections | NoResponse],
+    name: str,
+    service: ServiceFacts | None,
+    clients: ClientNames,
 ) -> TopReport:
     """Sum the nodes' connection counts for the selected Services.
 
@@ -138,6 +142,7 @@ def top_report(
             string for everything.
         service: The selected Service, used to look up each endpoint's pod and node. None unless
             ``name`` refers to a single Service.
+        clients: Names the clients whose connections fail.
     """
     results = successful_responses(responses)
     rows = [
@@ -147,7 +152,8 @@ def top_report(
         {
             node: [each for each in result.failing_services if _matches(each.target, name)]
             for node, result in results.items()
-        }
+        },
+        clients,
     )
     ports = _sum_ports(rows, service)
 

@@ -184,6 +184,18 @@ def test_status_names_unprotected_nodes(cluster: ExecCluster) -> None:
     assert "a: failover leaves twin unprotected: no address" in output
 
 
+def test_status_counts_the_nodes_that_an_agent_has_no_room_to_name(cluster: ExecCluster) -> None:
+    names = tuple(f"n{number}" for number in range(100))
+    unprotected = (UnprotectedNodes(503, names, "no address"),)
+    others = OtherNodes(unanswered=403, unanswered_names=names, unprotected=unprotected)
+    cluster.reset([FakeNode("a", printing(replace(agent_status(), other_nodes=others)))])
+
+    output = kubectl_onenth(cluster, "status").stdout
+
+    assert "no reply to probes from n0, n1, n2 and 400 more: " in output
+    assert "failover leaves n0, n1, n2 and 500 more unprotected: " in output
+
+
 def test_status_succeeds_even_if_agents_report_problems(cluster: ExecCluster) -> None:
     """The exit code is 0, as with ``onenth status``. A problem that nodes share is listed once."""
     status = agent_status(conditions=active(ProxyCondition.SYNC_FAILING, error="locked"))

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.report.status.document import FailingService
+from kubectl_onenth.terminal import Terminal
 from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
 
@@ -80,13 +81,32 @@ def test_first_line_blames_no_service_for_a_call_to_the_wrong_place(cluster, rea
     assert reason in output
 
 
-def test_clients_are_shown_as_pods_where_possible(cluster):
+@pytest.mark.parametrize("command", ["status", "top"])
+def test_clients_are_shown_as_pods_where_possible(cluster, command):
     parties = {"clients": ("10.1.0.5", "192.0.2.7"), "endpoints": ("10.1.2.9",)}
     cluster.reset([node("a", failing("shop/web", **parties))], pod("cart-1", "a", "10.1.0.5"))
 
-    output = kubectl_onenth(cluster, "status").stdout
+    output = kubectl_onenth(cluster, command).stdout
 
     assert "\n  from shop/cart-1, 192.0.2.7; no reply from 10.1.2.9\n" in output
+
+
+def test_top_looks_up_clients_once_for_several_refreshes(cluster, monkeypatch):
+    shown = []
+
+    def refresh(_self, measure, _interval):
+        for _ in range(3):
+            shown.append(measure().failing_services[0].clients)
+            cluster.set_objects()
+
+    monkeypatch.setattr(Terminal, "can_refresh", True)
+    monkeypatch.setattr(Terminal, "refresh", refresh)
+    web = failing("shop/web", clients=("10.1.0.5",))
+    cluster.reset([node("a", web)], pod("cart-1", "a", "10.1.0.5"))
+
+    kubectl_onenth(cluster, "top")
+
+    assert shown == [("shop/cart-1",)] * 3
 
 
 def test_pod_that_got_a_clients_ip_after_the_outage_is_not_blamed(cluster):
