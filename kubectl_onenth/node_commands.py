@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from agent.errors import InspectionError
 from agent.linux.nft.chain import MAX_COMMENT
 from kubectl_onenth.objects.network_policies import Direction
-from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand, take_sample
+from kubectl_onenth.objects.nodes import ClusterNode, take_sample
 from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.reports.failing_services import ClientNames
 from kubectl_onenth.reports.responses import CommandOutput, NoResponse, NoResponseCause, decode_json
@@ -119,12 +119,9 @@ def _run_on_nodes[T](
     ``duration`` is the command's expected running time in seconds, which extends the timeout.
     """
     agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
-    responses = agent_runner.ask(
-        [NodeCommand(node, arguments) for node in agents], decode, duration=duration
-    )
-    by_name = {node.name: response for node, response in zip(agents, responses, strict=True)}
-    require_access(by_name.values())
-    return {node.name: by_name.get(node.name, _OBSERVER) for node in nodes}
+    responses = agent_runner.ask(dict.fromkeys(agents, arguments), decode, duration=duration)
+    require_access(responses.values())
+    return {node.name: responses.get(node.name, _OBSERVER) for node in nodes}
 
 
 def require_access(responses: Iterable[object]) -> None:

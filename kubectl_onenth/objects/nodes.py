@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -97,13 +96,6 @@ class NodeSample(msgspec.Struct, frozen=True):
     def select(self, nodes: Iterable[ClusterNode]) -> list[ClusterNode]:
         """Return the sampled nodes, and those without a running agent, which cost no request."""
         return [node for node in nodes if node.name in self.nodes or not node.has_running_agent]
-
-
-class NodeCommand(NamedTuple):
-    """A request to run ``onenth ARGUMENTS`` in a node's agent pod."""
-
-    node: ClusterNode
-    arguments: Sequence[str]
 
 
 def cluster_nodes(nodes: Iterable[NodeObject], pods: Iterable[PodObject]) -> list[ClusterNode]:

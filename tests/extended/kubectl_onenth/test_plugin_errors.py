@@ -17,7 +17,6 @@ from agent.build import build_version
 from agent.report.checks.findings import Finding, FindingKind
 from kubectl_onenth.api import agent_runner, pod_exec
 from kubectl_onenth.api.kubeconfig import load_context
-from kubectl_onenth.objects.nodes import NodeCommand
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, pod
@@ -220,7 +219,7 @@ def test_dead_node_is_tried_only_once_per_report(cluster: ExecCluster) -> None:
     )
 
     for _ in range(2):
-        commands = [NodeCommand(node, ["status"]) for node in agents.nodes()]
+        commands = {node: ["status"] for node in agents.nodes()}
         assert agents.ask(commands, repr) == agents.ask(commands, repr)
         agents.forget_dead_nodes()
 
