@@ -1,8 +1,7 @@
 """The kubectl-style options, cluster setup and error handling shared by the plugin's commands."""
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -115,7 +114,7 @@ def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
     ) -> None:
         terminal = Terminal(output)
         timeout = request_timeout or _ONE_DAY_SECONDS
-        with _exit_on_errors():
+        try:
             # Import lazily: the Kubernetes client takes a second to load, which would slow --help.
             from kubectl_onenth.api.agent_runner import AgentRunner
             from kubectl_onenth.api.kubeconfig import load_context
@@ -133,19 +132,12 @@ def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
                 Invocation(agent_runner, terminal, namespace, node_names, selector),
                 **command_options,
             )
+        except InspectionError as error:
+            lines = wrap_paragraph(printable(str(error)), len("Error: "), 2)
+            raise Failure("\n".join(lines).lstrip(), EXIT_CANNOT_INSPECT) from error
+        except KeyboardInterrupt as error:
+            raise Failure("interrupted", _EXIT_INTERRUPTED) from error
 
     for option in reversed(_OPTIONS):
         run = option(run)
     return run
-
-
-@contextlib.contextmanager
-def _exit_on_errors() -> Iterator[None]:
-    """Turn InspectionError into an error message with exit code 2, and Ctrl-C into code 130."""
-    try:
-        yield
-    except InspectionError as error:
-        lines = wrap_paragraph(printable(str(error)), len("Error: "), 2)
-        raise Failure("\n".join(lines).lstrip(), EXIT_CANNOT_INSPECT) from error
-    except KeyboardInterrupt as error:
-        raise Failure("interrupted", _EXIT_INTERRUPTED) from error

@@ -14,7 +14,7 @@ from agent.errors import InspectionError
 from agent.proxy.cluster.api_errors import ReadTimeoutError, StatusError
 from agent.proxy.cluster.client import RESOURCES, Client, Resource
 from agent.proxy.cluster.deep_json import decode_json
-from agent.proxy.cluster.objects import LABEL_SERVICE_NAME, Key, Kind, Service, identify
+from agent.proxy.cluster.objects import LABEL_SERVICE_NAME, Kind, Service, identify
 from agent.proxy.cluster.source import ApiError, SourceError
 from agent.text import truncate
 from kubectl_onenth.api.kubeconfig import KubeContext
@@ -111,11 +111,6 @@ class ClusterClient(Client):
             self._warn(f"could not check which nodes run kube-proxy: {error}")
             return []
         return [pod for pods in lists for pod in pods]
-
-    def pod(self, key: Key) -> PodObject | None:
-        """Return a pod, or None if it doesn't exist or can't be decoded."""
-        pods = self.pods(key.namespace, field_selector=f"metadata.name={key.name}")
-        return pods[0] if pods else None
 
     def services(self, namespace: str, **selectors: str) -> list[Service]:
         """Return the Services in a namespace, or in all namespaces if ``namespace`` is empty."""

@@ -27,11 +27,6 @@ class Attempt(msgspec.Struct, frozen=True):
     connection: Connection
 
     @property
-    def is_accepted(self) -> bool:
-        """Whether the endpoint accepted the connection."""
-        return self.connection.result is ConnectResult.ACCEPTED
-
-    @property
     def is_from_own_node(self) -> bool:
         """Whether the attempt came from the endpoint's node, which NetworkPolicies always allow."""
         return self.node == self.endpoint.node
@@ -137,7 +132,8 @@ class Evidence:
     def accepting(self, endpoints: Iterable[ServiceEndpoint]) -> list[ServiceEndpoint]:
         """Return the subset of ``endpoints`` that accepted their plain connection."""
         wanted = set(endpoints)
-        return [a.endpoint for a in self.attempts if a.is_accepted and a.endpoint in wanted]
+        accepted = (a for a in self.attempts if a.connection.result is ConnectResult.ACCEPTED)
+        return [attempt.endpoint for attempt in accepted if attempt.endpoint in wanted]
 
     def result_at(self, pod_port: ServiceEndpoint) -> ConnectResult | None:
         """Return the result recorded in ``pod_ports`` for a port, or None if it wasn't tried."""

@@ -89,8 +89,9 @@ class ObjectReader:
             destinations = _destinations_of(service, ports, client, caveats)
 
         pods = self._pods(ports, dns, caveats)
+        all_ports = [*ports, dns.port] if dns and dns.port else ports
         if not self._has_all_nodes:
-            self._add_nodes([*ports, *filter(None, [dns and dns.port])], pods)
+            self._add_nodes(all_ports, pods)
         if not (self._request.all_nodes or self._sample):
             self._sample = take_sample(client_nodes, (e.node for p in ports for e in p.endpoints))
         return Facts(
@@ -105,7 +106,7 @@ class ObjectReader:
             ports=ports,
             destinations=destinations,
             pods=pods,
-            events=self._events([*ports, *filter(None, [dns and dns.port])], pods),
+            events=self._events(all_ports, pods),
             policies=self._policies(ports, client, dns, caveats),
             other_namespaces=self._other_namespaces(target, service, pods),
             dns=dns,
@@ -283,7 +284,7 @@ class ObjectReader:
 
 def _running_pod(api: ClusterClient, key: Key) -> PodObject:
     """Look up the client for ``--from pod/NAME``, which must exist and have an IP."""
-    pod = api.pod(key)
+    pod = next(iter(api.pods(key.namespace, field_selector=f"metadata.name={key.name}")), None)
     if pod is None:
         raise InspectionError(
             f"there is no pod {key.name} in the namespace {key.namespace}. For a pod in another"

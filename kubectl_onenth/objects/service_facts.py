@@ -39,7 +39,7 @@ from agent.proxy.state.external_addresses import (
 from agent.proxy.state.model import Endpoint, FailoverLevel, ServicePort
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.state.topology import Topology, ready_or_draining, select, topology
-from agent.text import abbreviate_list, pluralize
+from agent.text import abbreviate_list, pluralize, unique
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.objects.pod_object import PodObject
 
@@ -225,12 +225,12 @@ class ServiceFacts:
     @property
     def families(self) -> list[Family]:
         """The IP families in which the Service has a cluster IP."""
-        return list(dict.fromkeys(family for family, _ in self._ports))
+        return unique(family for family, _ in self._ports)
 
     @property
     def cluster_ips(self) -> list[str]:
         """The cluster IPs, at most one per IP family. Empty for a DNS-only Service."""
-        return list({port.cluster_ip: None for port in self._ports.values() if port.cluster_ip})
+        return unique(port.cluster_ip for port in self._ports.values() if port.cluster_ip)
 
     @property
     def hosts(self) -> set[str]:

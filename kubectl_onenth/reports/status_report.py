@@ -10,7 +10,7 @@ from agent.report.status.document import (
     AgentState,
     Status,
 )
-from agent.text import abbreviate_list, truncate
+from agent.text import abbreviate_list, truncate, unique
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
@@ -152,31 +152,29 @@ def _node_row(
             node=node.name, health=response.cause.value, version=response.version, pod=pod
         )
 
-    row = NodeRow(node=node.name, health=HEALTHY, version=versions.get(node.name, ""), pod=pod)
-    row = _with_status(row, response)
-
+    problems = tuple(map(truncate, unique(_problems(response))))
+    health = "Degraded" if problems else HEALTHY
     if node.agent and not node.agent.is_ready:
-        reasons = row.problems or ("the agent's pod is not ready",)
-        return msgspec.structs.replace(row, health="NotReady", problems=reasons)
-    return msgspec.structs.replace(row, health="Degraded") if row.problems else row
+        health, problems = "NotReady", problems or ("the agent's pod is not ready",)
 
-
-def _with_status(row: NodeRow, status: Status) -> NodeRow:
-    families = status.families
+    families = response.families
     quarantined = {item.service for family in families for item in family.quarantined}
-    ages = (_seconds_between(family.last_sync, status.at) for family in families)
-    return msgspec.structs.replace(
-        row,
-        mode=truncate(status.mode),
+    ages = (_seconds_between(family.last_sync, response.at) for family in families)
+    return NodeRow(
+        node=node.name,
+        mode=truncate(response.mode),
+        version=versions.get(node.name, ""),
+        health=health,
         sync_age=min((age for age in ages if age is not None), default=None),
-        pending=sum(status.pending.values()),
+        pending=sum(response.pending.values()),
         quarantined=len(quarantined),
-        ejected=len(status.other_nodes.ejected),
+        ejected=len(response.other_nodes.ejected),
         services=max((family.services for family in families), default=0),
         endpoints=sum(family.endpoints for family in families),
         failover=next((family.failover for family in families), ""),
-        problems=tuple(map(truncate, dict.fromkeys(_problems(status)))),
-        notes=tuple(map(truncate, dict.fromkeys(_notes(status)))),
+        pod=pod,
+        problems=problems,
+        notes=tuple(map(truncate, unique(_notes(response)))),
     )
 
 

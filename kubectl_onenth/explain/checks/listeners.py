@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from agent.addresses import Family
+from agent.addresses import WILDCARDS, Family
 from agent.diagnostics.probe.model import ConnectResult
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion
@@ -52,7 +52,6 @@ class _RefusedPort:
     def __init__(self, facts: Facts, port: CheckedPort, refusals: Sequence[Attempt]) -> None:
         self._facts = facts
         self._port = port
-        self._refusals = refusals
         self._refusing = [refusal.endpoint for refusal in refusals]
         self._accepting = facts.evidence.accepting(port.endpoints)
         probed = filter(facts.evidence.result_at, self._refusing)
@@ -98,7 +97,7 @@ class _RefusedPort:
         endpoint = self._endpoint
         if not self._facts.evidence.at_localhost.get((self._pod_name, endpoint.port)):
             return None
-        wildcard = "0.0.0.0" if self._port.family is Family.V4 else "::"  # noqa: S104  only printed
+        wildcard = WILDCARDS[self._port.family]
         notes = (
             f"Connection refused on the IP of {endpoint_list(self._refusing)}.",
             f"A port-forward to pod {self._pod_name} succeeded.",
@@ -162,7 +161,7 @@ class _RefusedPort:
     def observation(self) -> Conclusion:
         """Report that nothing is listening, with all the evidence but no cause or suggested fix."""
         endpoint = self._endpoint
-        labels = [refusal.endpoint.label for refusal in self._refusals]
+        labels = [each.label for each in self._refusing]
         notes = [f"Connection refused from the pod's own node: {abbreviate_list(labels)}."]
         if self._pod and why_not_ready(self._pod):
             notes.append(f"Pod {self._pod_name} is not ready: {why_not_ready(self._pod)}.")
