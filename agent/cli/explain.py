@@ -79,7 +79,7 @@ def _share_lines(port: PortRules) -> Iterator[str]:
         yield from _shares(rule.local_endpoints)
         if rule.is_blocked:
             yield "  no endpoints, so they are rejected or dropped"
-        elif not (rule.endpoints or rule.local_endpoints):
+        elif not rule.all_endpoints:
             yield "  the rules are incomplete, and lead to no endpoint: run 'onenth verify'"
         if rule.has_affinity:
             yield "Session affinity: these shares are for new clients. Others keep their endpoint."

@@ -2,7 +2,6 @@
 
 import contextlib
 import fnmatch
-import functools
 import json
 import os
 import shutil
@@ -72,17 +71,6 @@ def selector(pattern: str, namespace: str) -> Callable[[str], bool] | None:
         return matches and in_namespace(service, namespace)
 
     return is_wanted if pattern or namespace else None
-
-
-def measure(meter: ConnectionMeter, order: str) -> Reading:
-    """Take a reading, and sort its rows by ``order``, which is a key of ``SORT_KEYS``.
-
-    Raises:
-        KernelError: The rules or conntrack can't be read.
-    """
-    reading = meter.read()
-    reading.rows.sort(key=SORT_KEYS[order])
-    return reading
 
 
 def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[str, str]]:
@@ -219,7 +207,11 @@ def top(
         if isinstance(reader, Absence):
             raise Failure(f"{reader}, and top only reads onenth's rules", EXIT_CANNOT_INSPECT)
         meter = ConnectionMeter(reader, families, selector(pattern, namespace), max_idle)
-        update = functools.partial(measure, meter, order)
+
+        def update() -> Reading:
+            reading = meter.read()
+            reading.rows.sort(key=SORT_KEYS[order])
+            return reading
 
         if output == "text" and not once:
             _watch(update, interval, endpoints=endpoints)

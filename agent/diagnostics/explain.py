@@ -73,7 +73,7 @@ class Explanation(msgspec.Struct, frozen=True):
     def has_fault(self) -> bool:
         """Whether some connections certainly fail."""
         rules = (rule for port in self.ports for rule in port.destinations)
-        if self.ignored or not all(rule.endpoints or rule.local_endpoints for rule in rules):
+        if self.ignored or not all(rule.all_endpoints for rule in rules):
             return True
         if any(not finding.example_route for finding in self.findings):
             return True
@@ -255,7 +255,7 @@ def _ignored_messages(
     served = {rule.address for rule in rules}
     numbers = {rule.port for rule in rules}
     for service, listed in (addresses.reported or {}).items():
-        for each in listed:
+        for each in listed.ignored_addresses:
             is_wanted = each.covers(target.address, target.port, target.protocol)
             if target.service:
                 is_wanted = service == target.service and each.port in {0, *numbers}

@@ -82,7 +82,7 @@ def _sample(rules: Sequence[ProgrammedDestination]) -> list[ProgrammedDestinatio
     """Return one destination each from the API server's Service and a few with many endpoints."""
     usable = sorted(rules, key=lambda rule: -len(rule.endpoints or rule.local_endpoints))
     usable.sort(key=lambda rule: rule.service.partition(":")[0] != _API_SERVICE)
-    usable = [rule for rule in usable if rule.endpoints or rule.local_endpoints]
+    usable = [rule for rule in usable if rule.all_endpoints]
     # Kubernetes gives a load balancer node ports even if it doesn't use them, so probe its IP.
     with_ip = {rule.service for rule in rules if rule.is_external and rule.address}
     internal = [rule for rule in usable if not rule.is_external]

@@ -31,7 +31,8 @@ class IgnoredAddresses:
         self._about = about
 
     @functools.cached_property
-    def _services(self) -> dict[str, InvalidObject] | None:
+    def reported(self) -> dict[str, InvalidObject] | None:
+        """The Services that the status lists, by ``namespace/name``. None if it can't be read."""
         address = self._config.metrics_bind_address
         try:
             status = decode(*fetch_status(address, _TIMEOUT_SECONDS, about=self._about))
@@ -42,22 +43,16 @@ class IgnoredAddresses:
             invalid.object: invalid for invalid in objects if invalid.kind == Kind.SERVICE.value
         }
 
-    @functools.cached_property
-    def reported(self) -> dict[str, tuple[IgnoredAddress, ...]] | None:
-        """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
-        if self._services is None:
-            return None
-        return {name: service.ignored_addresses for name, service in self._services.items()}
-
     def denials(self, family: Family) -> list[str]:
         """Return the status's message, if any, that the Service's ranges deny a whole family."""
-        service = (self._services or {}).get(self._about)
+        service = (self.reported or {}).get(self._about)
         closed = service.closed_families if service else ()
         return [str(each) for each in closed if each.family is family]
 
     def at(self, destination: Destination) -> list[IgnoredAddress]:
         """Return the possible reasons why a destination of the Service has no rules."""
-        of_service = (self.reported or {}).get(self._about, ())
+        service = (self.reported or {}).get(self._about)
+        of_service = service.ignored_addresses if service else ()
         address = destination.address, destination.port, destination.protocol
         covering = [each for each in of_service if each.covers(*address)]
         return covering or self.by_configuration(destination.address)
@@ -77,5 +72,6 @@ class IgnoredAddresses:
         ]
         if self.reported is None:
             return excluded
-        reasons = {each.reason for addresses in self.reported.values() for each in addresses}
+        services = self.reported.values()
+        reasons = {each.reason for service in services for each in service.ignored_addresses}
         return [each for each in excluded if each.reason in reasons]

@@ -178,9 +178,7 @@ def add_rules(
             rules[family] = reader.destinations(family, _selector(request, family))
             ejected |= ejected_endpoints(family)
             for rule in rules[family]:
-                ips.update(
-                    split_endpoint(each)[0] for each in rule.endpoints | rule.local_endpoints
-                )
+                ips.update(split_endpoint(each)[0] for each in rule.all_endpoints)
         clients = (each for each in request.clients if not each.ip or Family.of(each.ip) is family)
         if ips:
             findings += _check_kernel(config, family, sorted(ips), next(clients, None))

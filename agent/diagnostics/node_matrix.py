@@ -88,7 +88,8 @@ class NodeMatrix:
         self._config, self._runner, self._named = config, runner, named
         self._destinations = destinations
         self._rules = {destination_of(family, rule).key: rule for family, rule in rules}
-        self._endpoints = {d: _endpoints(self._rules.get(d.key)) for d in destinations}
+        with_rules = (each for each in destinations if each.key in self._rules)
+        self._endpoints = {each: self._rules[each.key].all_endpoints for each in with_rules}
         by_port = [[ConnectTarget(e, d.protocol) for e in es] for d, es in self._endpoints.items()]
         self._targets = plan.take_in_turn(by_port, sum(map(len, by_port)))
         self._testable = [each for each in self._targets if each.protocol != "sctp"]
@@ -192,7 +193,7 @@ class NodeMatrix:
         services = {destination.service for destination in judge.endpoints}
         reader = detect_reader(self._config, self._runner)
         current = {
-            destination_of(family, rule).key: _endpoints(rule)
+            destination_of(family, rule).key: rule.all_endpoints
             for family in {destination.family for destination in judge.endpoints}
             if not isinstance(reader, Absence)
             for rule in reader.destinations(family, lambda rule: rule.service in services)
@@ -210,14 +211,10 @@ class NodeMatrix:
 
         Other containers are attached like pods, so the IP must be in ``clusterCIDR`` or the rules.
         """
-        known = {split_endpoint(e)[0] for rule in self._rules.values() for e in _endpoints(rule)}
+        known = {split_endpoint(e)[0] for rule in self._rules.values() for e in rule.all_endpoints}
         avoided = {split_endpoint(endpoint)[0] for endpoint in self._local}
         pods = sorted(ip for ip in _attached(family) if ip in known or self._is_pod(ip))
         return min(pods, key=avoided.__contains__, default="")
-
-
-def _endpoints(rule: ProgrammedDestination | None) -> list[str]:
-    return list(rule.endpoints | rule.local_endpoints) if rule else []
 
 
 def destination_of(family: Family, rule: ProgrammedDestination) -> Destination:

@@ -64,6 +64,11 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
     has_affinity: bool = False
     is_blocked: bool = False
 
+    @property
+    def all_endpoints(self) -> list[str]:
+        """Each ``ip:port`` that some client can get."""
+        return list(self.endpoints | self.local_endpoints)
+
 
 class EndpointRule(NamedTuple):
     """A rule that sends connections to an endpoint.

@@ -93,7 +93,7 @@ def _difference(
     if port.service.record.endpoint_limit_problem(destination.family):
         # Each node keeps a part of the endpoints, and at least one.
         stale = {each for each in stale if not port.service.lists_endpoint(split_endpoint(each)[0])}
-        missing = frozenset() if rule.endpoints or rule.local_endpoints else missing
+        missing = frozenset() if rule.all_endpoints else missing
     if ejected := ejected_ips(report, port.service.cluster_ips):
         # With endpoints ejected, topology hints may no longer apply, and terminating endpoints may
         # be all that is left.

@@ -177,7 +177,7 @@ def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
                 # An endpoint can come and go between two reads. Rules that keep one for longer are
                 # reported as out of date.
                 rules = filter(None, (rule_for(report, destination) for report in reports))
-                seen = (rule.endpoints | rule.local_endpoints for rule in rules)
+                seen = (rule.all_endpoints for rule in rules)
                 endpoints.setdefault(destination, set()).update(listed, *seen)
             elif read.service and read.service.is_headless:
                 endpoints[destination] = {destination.target.endpoint}

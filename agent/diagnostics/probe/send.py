@@ -8,7 +8,6 @@ All functions raise KernelError if the kernel refuses, for example without CAP_N
 
 import contextlib
 import ctypes
-import errno
 import ipaddress
 import select
 import socket
@@ -21,7 +20,7 @@ from pyroute2 import IPRoute, NetlinkError
 
 from agent.addresses import Family
 from agent.diagnostics.probe.model import Origin
-from agent.errors import KernelError, error_from_errno
+from agent.errors import KernelError, as_kernel_error
 from agent.linux.netlink import FAMILIES
 from agent.linux.pyroute2_query import query
 from agent.migration import probe_leftovers
@@ -92,10 +91,8 @@ def injector(family: Family, ingress: Ingress) -> Iterator[Send]:
         routes.tc("add-filter", "u32", index, parent=_CLSACT_EGRESS, action=action, **match_all)
 
     def send(packet: bytes) -> None:
-        try:
+        with as_kernel_error("injecting a packet"):
             raw.sendto(frame_header + packet, (name, ethertype))
-        except OSError as error:
-            raise error_from_errno("injecting a packet", error.errno or errno.EIO) from error
 
     with _open_socket(socket.AF_PACKET, 0) as raw, probe_leftovers.scratch_interface() as name:
         query("adding a tc filter (sch_ingress, cls_u32, act_mirred)", IPRoute, redirect)
@@ -116,7 +113,7 @@ def pod_answers(ip: str, packets: Iterable[bytes], number: int) -> bool:
     )
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *i) for i in instructions))
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
-    try:
+    with as_kernel_error(f"sending to {ip}"):
         name = socket.if_indextoname(ingress.interface)
         with _open_socket(socket.AF_PACKET, 0, socket.SOCK_DGRAM) as link:
             link.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
@@ -125,8 +122,6 @@ def pod_answers(ip: str, packets: Iterable[bytes], number: int) -> bool:
             for packet in packets:
                 link.sendto(packet, (name, _ETHERTYPES[family], 0, 0, ingress.macs[6:]))
             return bool(select.select([link], [], [], ANSWER_SECONDS)[0] and link.recv(1))
-    except OSError as error:
-        raise error_from_errno(f"sending to {ip}", error.errno or errno.EIO) from error
 
 
 def find_ingress(origin: Origin, ip: str, fallback: str) -> Ingress:
@@ -190,9 +185,8 @@ def _bridge_port(routes: IPRoute, link: Any, mac: str) -> int:
 
 
 def _open_socket(family: int, protocol: int, kind: int = socket.SOCK_RAW) -> socket.socket:
-    try:
-        return socket.socket(family, kind, protocol)
-    except PermissionError as error:
-        raise KernelError("the container lacks the NET_RAW capability") from error
-    except OSError as error:
-        raise error_from_errno("opening a raw socket", error.errno or errno.EIO) from error
+    with as_kernel_error("opening a raw socket"):
+        try:
+            return socket.socket(family, kind, protocol)
+        except PermissionError as error:
+            raise KernelError("the container lacks the NET_RAW capability") from error

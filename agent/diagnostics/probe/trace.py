@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from agent.addresses import Family
 from agent.diagnostics.probe.packets import Headers, decode
-from agent.errors import KernelError, error_from_errno
+from agent.errors import KernelError, as_kernel_error
 from agent.linux import netlink
 from agent.linux.netlink import decode_string
 from agent.linux.sysctl import read_int
@@ -97,16 +97,14 @@ class TraceSocket(contextlib.ExitStack):
 
     def open(self) -> None:
         """Start receiving the events of nftables. Raises KernelError on failure."""
-        try:
+        with as_kernel_error("subscribing to traces"):
             self._socket = self.enter_context(
                 socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink.NETLINK_NETFILTER)
             )
             with contextlib.suppress(PermissionError):  # in a user namespace
                 self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
             self._socket.bind((0, 1 << (_NFNLGRP_NFTRACE - 1)))
-            self._socket.connect((0, 0))  # accept netlink.messages only from the kernel
-        except OSError as error:
-            raise error_from_errno("subscribing to traces", error.errno or errno.EIO) from error
+            self._socket.connect((0, 0))  # accept messages only from the kernel
 
     def read(self, timeout: float) -> Iterator[Event]:
         """Yield the events that are waiting, or that arrive first within ``timeout`` seconds.

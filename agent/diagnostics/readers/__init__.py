@@ -1,1 +1,1 @@
-"""Read the endpoints and counters of Services back from the rules of each proxy mode."""
+"""Read the endpoints of Services back from the rules of each proxy mode."""

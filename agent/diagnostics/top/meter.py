@@ -105,7 +105,7 @@ class ConnectionMeter:
             idle = sorted(shown.difference(traffic.counts, ejected, refusing))
             shown.difference_update(idle[self._max_idle :])
         destinations = self._reader.destinations(family, lambda each: each.service in shown)
-        served = (each for each in destinations if each.endpoints or each.local_endpoints)
+        served = (each for each in destinations if each.all_endpoints)
         for name, group in group_by(served, lambda each: each.service).items():
             yield build_row(
                 family.value,

@@ -87,7 +87,7 @@ def build_row(
         refusing: The IPs of those that have recently refused a connection.
     """
     first = destinations[0]
-    names = {name for each in destinations for name in each.endpoints | each.local_endpoints}
+    names = {name for each in destinations for name in each.all_endpoints}
     addresses = {name: split_endpoint(name) for name in sorted(names)}
     found = {name: counts.get(address) or Counts() for name, address in addresses.items()}
     silent = _unresponsive(first.protocol, found)
