@@ -168,7 +168,7 @@ class _RefusedPort:
         if self._accepting:
             notes.append(f"The same port is open in {endpoint_list(self._accepting)}.")
 
-        verbs = {ConnectResult.ACCEPTED: "accepts", ConnectResult.REFUSED: "refuses"}
+        verbs = {ConnectResult.ACCEPTED: "accepts", ConnectResult.REFUSED: "also refuses"}
         for result, verb in verbs.items():
             ports = ", ".join(str(port.target) for port in self._other_ports(result))
             if ports:
