@@ -126,8 +126,7 @@ def _run_onenth(cluster: RealCluster, mode: str) -> list[_Request]:
     """Return the requests of an agent that has idled, and has listed the Nodes three times."""
     cluster.reset_node()
     began = time.time()
-    argv = cluster.proxy_command(ONENTH, mode)
-    argv[argv.index("agent")] = fast_node_lists.__name__
+    argv = [sys.executable, "-m", fast_node_lists.__name__, *cluster.proxy_arguments(ONENTH, mode)]
     with cluster.running(ONENTH, argv) as proxy:
         proxy.wait_synced()
         time.sleep(_IDLE_SECONDS)

@@ -145,11 +145,16 @@ class RealCluster:
 
     def proxy_command(self, proxy: str, mode: str) -> list[str]:
         """Return the command line that runs a proxy. In iptables mode, it uses the nft backend."""
+        program = installed.onenth() if proxy == ONENTH else programs.require(KUBE_PROXY)
+        return [program, *self.proxy_arguments(proxy, mode)]
+
+    def proxy_arguments(self, proxy: str, mode: str) -> list[str]:
+        """Return ``proxy_command`` without the program."""
         if proxy == ONENTH:
-            argv = [installed.onenth(), "run", "--iptables-backend=nft"]
+            argv = ["run", "--iptables-backend=nft"]
             argv += ["--allowed-external-ips=all", LOCALHOST_NODE_PORTS]  # kube-proxy's defaults
         else:
-            argv = [programs.require(KUBE_PROXY), "--v=2", "--profiling"]  # for collect_garbage
+            argv = ["--v=2", "--profiling"]  # for collect_garbage
         # Don't change the host-wide conntrack limit.
         return [*argv, *self._flags(mode), "--conntrack-max-per-core=0"]
 
