@@ -42,7 +42,9 @@ from tests.support.paths import DEPLOY, ROOT
 from tests.support.real_api_server import RealApiServer
 from tests.support.wait import DEADLINE, stays, until
 
-pytestmark = pytest.mark.root
+# ``Reader.persist`` restarts a command once for each call that it makes, which can take over five
+# minutes on a busy machine. Each attempt has its own deadline.
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
 CANARY, OTHER = "worker-1", "worker-2"
 KUBE_PROXY, ONENTH = "kube-proxy", "onenth"
