@@ -42,9 +42,7 @@ from tests.support.paths import DEPLOY, ROOT
 from tests.support.real_api_server import RealApiServer
 from tests.support.wait import DEADLINE, stays, until
 
-# ``Reader.persist`` restarts a command once for each call that it makes, which can take over five
-# minutes on a busy machine. Each attempt has its own deadline.
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.root
 
 CANARY, OTHER = "worker-1", "worker-2"
 KUBE_PROXY, ONENTH = "kube-proxy", "onenth"
@@ -52,6 +50,9 @@ ONE_PROXY = frozenset({KUBE_PROXY, ONENTH})
 BOTH = "kube-proxy and onenth and stale rules"
 NEEDS_KUBELET = re.compile(r"kubectl (onenth|.*\b(exec|logs)) ")
 MAX_ATTEMPTS = 30
+#: ``Reader.persist`` restarts a command once for each call that it makes. For the longest commands,
+#: that can take over five minutes on a busy machine. Each attempt has its own deadline.
+MANY_ATTEMPTS = pytest.mark.timeout(900)
 SHOP_SERVICES = "/api/v1/namespaces/shop/services"
 EXTERNAL_IPS, LOCALHOST = "ONENTH_ALLOWED_EXTERNAL_IPS", "ONENTH_IPTABLES_LOCALHOST_NODEPORTS"
 PORT_FORWARD = ROOT / "tests/extended/deploy/port_forward.py"
@@ -673,6 +674,7 @@ def test_a_kube_proxy_that_the_first_release_patched_can_be_unpatched(reader: Re
 # failing commands -------------------------------------------------------------------------------
 
 
+@MANY_ATTEMPTS
 def test_each_command_of_a_migration_can_fail_and_be_repeated(reader: Reader) -> None:
     add_kube_proxy(reader.nodes)
     add_kubeadm_config(reader.nodes, KUBEADM_CONFIG)
@@ -683,6 +685,7 @@ def test_each_command_of_a_migration_can_fail_and_be_repeated(reader: Reader) ->
     assert reader.kubeadm_config() == KUBEADM_CONFIG | {"proxy": {"disabled": True}}
 
 
+@MANY_ATTEMPTS
 def test_each_command_that_makes_onenth_the_default_can_fail_and_be_repeated(
     migrated: Reader,
 ) -> None:
@@ -691,6 +694,7 @@ def test_each_command_that_makes_onenth_the_default_can_fail_and_be_repeated(
     migrated.expect_on_new_node(ONENTH)
 
 
+@MANY_ATTEMPTS
 def test_each_command_that_makes_kube_proxy_the_default_can_fail_and_be_repeated(
     parked: Reader,
 ) -> None:
@@ -700,6 +704,7 @@ def test_each_command_that_makes_kube_proxy_the_default_can_fail_and_be_repeated
     parked.expect_on_new_node(KUBE_PROXY)
 
 
+@MANY_ATTEMPTS
 def test_each_command_of_a_rollback_can_fail_and_be_repeated(migrated: Reader) -> None:
     add_kubeadm_config(migrated.nodes, KUBEADM_CONFIG | {"proxy": {"disabled": True}})
 
