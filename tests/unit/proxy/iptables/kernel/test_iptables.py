@@ -222,6 +222,9 @@ def test_hanging_or_missing_program_fails_restores_and_reads() -> None:
         assert restore_error(NFT, RESTORE_INPUT, failure).kind is RestoreErrorKind.BROKEN
         with pytest.raises(type(failure), match=str(failure)):
             Iptables(LEGACY, Family.V4, runner=FakeRunner(failure)).save_all()
+        runner = FakeRunner(failure, failure)  # the dump, and then the listing
+        with pytest.raises(type(failure), match=str(failure)):
+            Iptables(LEGACY, Family.V4, runner=runner).read_chains("nat", ["ONE"])
         with pytest.raises(type(failure), match=str(failure)):
             Iptables(NFT, Family.V4, runner=FakeRunner(failure)).chain("nat", "ONE")
 
