@@ -5,6 +5,7 @@ from typing import Any
 from agent.addresses import Family
 from agent.nftables.rules.table_content import DesiredTable
 from agent.proxy.cluster.objects import EndpointSlice, Kind, Service
+from agent.proxy.state.cursor import Cursor
 from agent.proxy.state.model import DetectLocal, NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.objects import convert
@@ -28,7 +29,7 @@ class TableUpdates:
     def __init__(self) -> None:
         self.store = Store("node-1")
         self.rules = DesiredTable(NODE)
-        self._generation = 0
+        self._cursor = Cursor()
 
     def put(self, *objects: dict[str, Any]) -> list[str]:
         """Add or update Services and EndpointSlices, and return the resulting nft commands."""
@@ -39,9 +40,7 @@ class TableUpdates:
                 self.store.put_service(decoded)
             elif isinstance(decoded, EndpointSlice):
                 self.store.put_slice(decoded)
-        records = self.store.changed_since(self._generation)
-        self._generation = self.store.generation
-        self.rules.update(records)
+        self.rules.update(self._cursor.take_changed(self.store))
         commands = self.rules.changes().splitlines()
         self.rules.accept()
         return commands

@@ -17,6 +17,7 @@ from agent.proxy.cluster.objects import Service
 from agent.proxy.iptables.rules import dispatch, ruleset
 from agent.proxy.iptables.rules.chain_names import is_tree_chain
 from agent.proxy.iptables.rules.ruleset import RuleSet, iter_chains
+from agent.proxy.state.cursor import Cursor
 from agent.proxy.state.model import NodeConfig
 from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
@@ -34,7 +35,7 @@ class CompiledStore:
     def __init__(self, layout: Any = "flat") -> None:
         self.store = Store(NODE)
         self.rules = RuleSet(NODE_CONFIG, layout)
-        self.seen = 0
+        self._cursor = Cursor()
 
     def put(self, *objects: Service, **slices: int) -> CompiledStore:
         """Store Services and EndpointSlices. For example, ``a=2`` gives ``a`` two endpoints."""
@@ -47,10 +48,8 @@ class CompiledStore:
 
     def update(self) -> set[str]:
         """Compile pending changes, and return the names of the Services whose rules changed."""
-        records = self.store.changed_since(self.seen)
-        self.seen = self.store.generation
         self.rules.pending.clear()
-        self.rules.update(records, self.store)
+        self.rules.update(self._cursor.take_changed(self.store), self.store)
         return {service_key.name for service_key in self.rules.pending}
 
 
