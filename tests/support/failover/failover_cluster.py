@@ -147,7 +147,7 @@ class FailoverCluster(contextlib.ExitStack):
         # ``_settled``, the caller's changes have already been applied, so it needn't wait.
         self._settled = -1
         self._settling = threading.Lock()
-        self._running_nft = threading.Lock()
+        self.running_nft = threading.RLock()
 
     def __enter__(self) -> Self:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -413,7 +413,7 @@ class FailoverCluster(contextlib.ExitStack):
         """Run nft on the node, and return its output."""
         # nft starts reading the ruleset again whenever it changes, so concurrent calls would keep
         # restarting each other.
-        with self._running_nft:
+        with self.running_nft:
             return self.node.run(["nft", "--file", "-"], stdin=commands).stdout
 
     def elements(self, name: str, service: Service) -> list[str]:

@@ -414,9 +414,11 @@ def syn_without_data_is_retried_with_any_options(cluster: FailoverCluster) -> No
     ip, port = service.address()
     segments = [TCP(sport=1000 + n, dport=port, options=[("NOP", None)] * 4 * n) for n in range(11)]
     header = IP(src=CLIENT_IPS[V4], dst=ip)
-    send_packets(cluster.clients["external"], [bytes(header / segment) for segment in segments])
-    until(lambda: sum(endpoint.syns[TARGET] for endpoint in endpoints) == 11)
-    assert len(cluster.elements("connecting", service)) == 11
+    # The elements could expire while the listing waits for other scenarios' turns with nft.
+    with cluster.running_nft:
+        send_packets(cluster.clients["external"], [bytes(header / segment) for segment in segments])
+        until(lambda: sum(endpoint.syns[TARGET] for endpoint in endpoints) == 11)
+        assert len(cluster.elements("connecting", service)) == 11
 
 
 @scenarios.add(
