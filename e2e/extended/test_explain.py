@@ -137,6 +137,19 @@ def test_an_undeclared_target_port_is_only_a_note_during_rollouts(
 
 @pytest.mark.usefixtures("services")
 def test_verify_has_no_findings_during_rollouts(environment: Mapping[str, str]) -> None:
-    reports = run_plugin(environment, ["verify -A", "verify -A --connect"])
+    reports = run_plugin(environment, ["verify -A"] * 2)
 
     assert [report for report in reports if report["status"]] == []
+
+
+def test_verify_suspects_only_the_broken_service_during_rollouts(
+    cluster: Cluster, environment: Mapping[str, str], services: Mapping[int, str]
+) -> None:
+    """Its probes all fail, which makes ``--connect`` exit with 2 unless their cause is proven."""
+    broken = cluster.kubectl.get("service", "-n", *services[7002].split("/"))["spec"]["clusterIP"]
+
+    reports = run_plugin(environment, ["verify -A --connect"] * 4)
+
+    suspicion = f", and connections to {broken}:80/tcp may fail"
+    assert [report for report in reports if report["findings"]] == []
+    assert [r for r in reports if r["status"] and not r["verdict"].endswith(suspicion)] == []
