@@ -111,7 +111,7 @@ install_docker() {
 
 install_optional_packages() {
   local missing=() program
-  for program in chromium curl fish ipset ipvsadm zsh; do
+  for program in chromium curl fish haproxy ipset ipvsadm zsh; do
     has "$program" || missing+=("$program")
   done
   [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" \
@@ -361,7 +361,6 @@ case "$purpose" in
   e2e)
     install_for_all_tests
     install_docker
-    has haproxy || apt_install haproxy || exit 3
     ;;
   failover-report)
     install_for_all_tests

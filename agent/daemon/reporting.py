@@ -78,6 +78,7 @@ class Reporting:
             failover=config.failover_level,
             store=store,
             names_services=metrics_name_services(config),
+            idle_timeout=self.watches.idle_timeout,
         )
         self.health_ports = HealthCheckServer(
             lambda: self.health.healthy,

@@ -135,6 +135,17 @@ class ProxyCondition(Condition):
         message="cannot bind health check node port, retrying",
         level="error",
     )
+    WATCHES_SHORTENED = Declaration(
+        reason="WatchesShortened",
+        summary="A load balancer closes idle connections to the API server",
+        impact=Impact.NOTE,
+        label="API server",
+        detail="a load balancer closes idle watches after {seconds} s, so they are renewed sooner;"
+        " an idle timeout of two minutes saves those requests",
+        message="a load balancer closes idle watches, renewing them sooner",
+        level="info",
+        resolved="idle watches stay open again",
+    )
     UNUSED_FAMILY_FAILING = Declaration(
         reason="UnusedFamilyFailing",
         summary="Healthy: {family} syncs are failing, but no Service has an {family} address",

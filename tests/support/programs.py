@@ -21,6 +21,7 @@ FROM_DEBIAN = {
     "etcd",
     "firewalld",
     "fish",
+    "haproxy",
     "ipset",
     "ipvsadm",
     "nft",

@@ -8,21 +8,20 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   the only way to notice deletions that happened while no watch was open.
 - The first watch starts from the list's version, never an item's. Later watches resume from the
   last event or bookmark received.
-- Watches are long, because an overloaded server turns down new ones but keeps serving open ones.
-  Its bookmarks, one a minute, are the heartbeat. Silence may mean a dead server behind a load
+- Bookmarks, one a minute, are a watch's heartbeat. Silence may mean a dead server behind a load
   balancer, which keeps answering TCP keepalives, so we reconnect. It isn't a failure, though: a
   server needn't send bookmarks, and kube-apiserver sends none until its cache has moved past the
   watch's version. In a quiet cluster, the version check before the next watch makes it do so.
-- If watches stay silent, we ask for a short one. Its end shows that data gets through, and makes a
-  buffering proxy pass on the events. If even that one is silent, it is a failure.
+- If watches keep getting lost in silence, ``watch_length`` shortens them. If even a short one is
+  silent to the end, that is a failure.
 - ``_Reflector._recover`` decides what follows any other end: resuming the watch, or a relist.
 - Restoring etcd from a backup can move the server's version back behind the last one we saw. The
   server would still accept our watch, but send nothing. So before resuming after a failure or an
   interruption, we check that the server's version hasn't gone backward.
 - The version check misses a restore if new writes have already made the server's version catch up.
   A restore takes the server down, so a failure to reconnect also leads to a relist: at once after a
-  long outage, and at a random time minutes later after a short one. Such a restore still goes
-  unnoticed if a proxy hides the outage.
+  long outage, and at a random time minutes later after a short one. A load balancer can hide the
+  outage, so we also relist once or twice a day.
 - An overloaded server may reject lists and still admit watches. As long as we have a version to
   watch from, a throttled version check or relist is put off.
 
@@ -65,6 +64,7 @@ from agent.proxy.cluster.source import (
     WatchObserver,
 )
 from agent.proxy.cluster.watch_decoder import read_line, read_list, read_version, split_lines
+from agent.proxy.cluster.watch_length import Silence, WatchLength
 
 if TYPE_CHECKING:
     from urllib3 import BaseHTTPResponse
@@ -78,8 +78,8 @@ _CHUNK_BYTES = 256 * 1024
 #: are the upper bounds, as multiples of the read timeout and of the first backoff delay.
 _SILENCE_SPREAD = 1.06
 _PAUSE_SPREAD = 5
-#: After this many watches in a row that the server accepted but sent nothing on, try a short one.
-_MAX_SILENT_WATCHES = 2
+#: Without a reason to relist sooner, a list follows the last one at a random time in this range.
+_RELIST_SECONDS = (12 * 3600.0, 23 * 3600.0)
 #: A watch must outlast ``MIN_WATCH_SECONDS``, or its silence would count as a failure.
 _MIN_READ_TIMEOUT = 2.0
 #: A list gets this multiple of the read timeout, as a busy server can take a minute to respond.
@@ -229,6 +229,7 @@ class _Reflector:
         self._selector = selector
         self._log = log.bind(kind=kind.value)
         self._backoff = _Backoff(source.settings, source.rng)
+        self._length = WatchLength(source.rng)
 
         #: The resourceVersion to watch from, or empty if a list is needed first.
         self._version = ""
@@ -236,14 +237,12 @@ class _Reflector:
         self._is_resuming = False
         #: Whether the server may have been restored since we last got a version from a list.
         self._is_version_suspect = False
-        #: Monotonic time of the relist scheduled after a failure, or infinity if none.
+        #: The monotonic time of the next relist.
         self._relist_at = math.inf
         #: Whether the latest request was for a full list.
         self._is_listing = False
         #: The monotonic time until which the server has asked us not to list.
         self._throttled_until = -math.inf
-        #: How many watches in a row were accepted, and then timed out without any data.
-        self._silent_watches = 0
 
     @property
     def _is_list_due(self) -> bool:
@@ -266,9 +265,12 @@ class _Reflector:
         elif time.monotonic() >= self._throttled_until:
             self._take_precautions()
         self._is_listing = False
-        self._watch()
+        try:
+            end = self._watch()
+        finally:
+            self._observer.idle_timeout_measured(self.kind, self._length.idle_timeout)
         self._is_resuming = False
-        self._observer.watch_ended(self.kind, WatchEndReason.CLOSED)
+        self._observer.watch_ended(self.kind, end)
 
     def _take_precautions(self) -> None:
         """Relist or check the version if that is due, unless the server is too busy for it."""
@@ -291,11 +293,14 @@ class _Reflector:
     def _recover(self, error: ApiError) -> None:
         """Decide whether to resume the watch or to relist, and wait before doing so."""
         event = self._count_error(error)
+        if isinstance(error, WatchInterruptedError):
+            # Not a failure: load balancers routinely close working connections.
+            self._pause(event, error)
+            return
+
+        if error.watch_end in {WatchEndReason.BROKEN, WatchEndReason.ERROR}:
+            self._length.failed()
         match error:
-            case WatchInterruptedError():
-                # Not a failure: load balancers routinely close working connections.
-                self._pause(event, error)
-                return
             case StatusError(status=HTTPStatus.TOO_MANY_REQUESTS):
                 pass  # resume, because a relist would add to the server's load
             case ApiError(is_resumable=True) if self._backoff.failures < _LONG_OUTAGE_FAILURES:
@@ -326,7 +331,7 @@ class _Reflector:
 
         self._source.put(ListReplaced(self.kind, tuple(listed.objects), tuple(listed.rejected)))
         self._version = listed.version
-        self._relist_at = math.inf
+        self._relist_at = time.monotonic() + self._source.rng.uniform(*_RELIST_SECONDS)
         self._is_version_suspect = False
 
         self._observer.listed(self.kind, len(listed.objects), seconds)
@@ -347,59 +352,73 @@ class _Reflector:
             raise VersionAheadError(self._version, current)
         self._is_version_suspect = False
 
-    def _watch(self) -> None:
-        """Open a watch, and deliver its events until the server ends it at the requested time.
+    def _watch(self) -> WatchEndReason:
+        """Open a watch, and deliver its events until it ends as expected.
+
+        That is at the requested time, or when a load balancer's known idle timeout closes it.
 
         Raises:
             WatchInterruptedError: The watch was working, but was closed, was lost or went silent.
             ApiError: It ended in any other way.
         """
         requested_at = time.monotonic()
-        rng, settings = self._source.rng, self._settings
-        until_relist = max(self._relist_at, self._throttled_until) - requested_at
-        duration = min(rng.uniform(settings.watch_min, settings.watch_max), until_relist)
+        seconds = self._next_watch_seconds(requested_at)
         connect_timeout, read_timeout = self._timeouts
-        silent_watches, self._silent_watches = self._silent_watches, 0
-        is_short = silent_watches >= _MAX_SILENT_WATCHES
-        seconds = math.ceil(max(min(duration, read_timeout / 2) if is_short else duration, 1))
-        # A watch counts as working once it has delivered something, or has stayed open for a while.
-        works_from = math.inf
+        silence = Silence()
         try:
             with self._source.client.watch(
                 self.kind,
-                (connect_timeout, read_timeout * rng.uniform(1, _SILENCE_SPREAD)),
+                (connect_timeout, read_timeout * self._source.rng.uniform(1, _SILENCE_SPREAD)),
                 resource_version=self._version,
                 timeout_seconds=seconds,
                 **self._selector,
             ) as response:
-                works_from = time.monotonic() + settings.min_watch_seconds
-                if silent_watches <= _MAX_SILENT_WATCHES:  # or else it would pass for a recovery
+                silence.start(time.monotonic())
+                if not self._length.is_failing:  # or else it would pass for a recovery
                     self._observer.contact(self.kind)
                     self._observer.watch_started(self.kind)
                 for line in split_lines(_chunks(response)):
                     if self._source.stopping.is_set():
-                        return
+                        return WatchEndReason.CLOSED
+                    silence.interrupt(time.monotonic())
                     self._deliver(line)
-                    works_from = -math.inf
         except (UnreachableError, ReadTimeoutError) as error:
-            if isinstance(error, ReadTimeoutError) and math.isfinite(works_from):
-                self._silent_watches = silent_watches + 1
-                if is_short:
-                    raise ReadTimeoutError(
-                        f"{self._source.client.url} accepts watches, but sends nothing; check the"
-                        " API server and any proxy in front of it"
-                    ) from error
-            if time.monotonic() >= works_from:
-                raise WatchInterruptedError(error) from error
-            raise
+            return self._handle_lost_watch(error, silence)
 
         if time.monotonic() - requested_at < _NORMAL_END_SHARE * seconds:
-            closed_early = WatchClosedError(
-                f"the API server closed the {self.kind.value} watch early"
-            )
-            if time.monotonic() >= works_from:
-                raise WatchInterruptedError(closed_early)
-            raise closed_early
+            message = f"the API server closed the {self.kind.value} watch early"
+            return self._handle_lost_watch(WatchClosedError(message), silence)
+        self._length.ended()
+        return WatchEndReason.CLOSED
+
+    def _next_watch_seconds(self, now: float) -> int:
+        """Return the ``timeoutSeconds`` of the next watch."""
+        usual = self._source.rng.uniform(self._settings.watch_min, self._settings.watch_max)
+        until_relist = max(self._relist_at, self._throttled_until) - now
+        seconds = min(math.ceil(min(usual, until_relist)), self._length.next_limit(now))
+        return max(int(seconds), 1)
+
+    def _handle_lost_watch(self, error: ApiError, silence: Silence) -> WatchEndReason:
+        """Raise as ``_watch`` does, unless an idle timeout explains why the watch was lost."""
+        now = time.monotonic()
+        # A watch counts as working once it has delivered something, or has stayed open for a while.
+        if not silence.has_data and silence.seconds(now) < self._settings.min_watch_seconds:
+            raise error
+
+        if isinstance(error, ReadTimeoutError):
+            self._length.timed_out(self._timeouts[1])
+            is_expected = False
+        else:
+            is_expected = self._length.cut(silence, now)
+
+        if self._length.is_failing and not silence.has_data:
+            raise ReadTimeoutError(
+                f"{self._source.client.url} accepts watches, but sends nothing; check the API"
+                " server and any proxy in front of it"
+            ) from error
+        if not is_expected:
+            raise WatchInterruptedError(error) from error
+        return error.watch_end
 
     def _deliver(self, raw: bytes) -> None:
         """Decode one line of a watch, and pass its event to the consumer."""
@@ -423,7 +442,7 @@ class _Reflector:
         return f"watch {error.watch_end.value}"
 
     def _schedule_relist(self) -> None:
-        if self._relist_at == math.inf:
+        if self._relist_at > time.monotonic() + self._settings.relist_max:
             delay = self._source.rng.uniform(self._settings.relist_min, self._settings.relist_max)
             self._relist_at = time.monotonic() + delay
 

@@ -114,6 +114,9 @@ class WatchObserver:
     def watch_ended(self, kind: Kind, end: WatchEndReason) -> None:
         """A watch ended, whether normally or with an error."""
 
+    def idle_timeout_measured(self, kind: Kind, seconds: float | None) -> None:
+        """A load balancer closes this kind's watches after ``seconds`` of silence, or none does."""
+
     def contact(self, kind: Kind) -> None:
         """The server accepted a watch, or sent a list, an event or a bookmark."""
 

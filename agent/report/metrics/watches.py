@@ -45,6 +45,7 @@ class WatchMetrics(WatchObserver):
         self._contacts: dict[Kind, float] = {}
         self._failures: dict[Kind, _FailureStreak] = {}
         self._open_since: dict[Kind, float] = {}  # when each open watch started
+        self._idle_timeouts: dict[Kind, float | None] = {}
         metrics.source_failure.read_from(self._failure_seconds)
         metrics.source_last_contact.read_from(self.seconds_since_contact)
         metrics.api_credentials_rejected.read_from(self._denied_seconds)
@@ -88,6 +89,14 @@ class WatchMetrics(WatchObserver):
             self._failures[kind] = self._failures[kind]._replace(is_over=True)
         self._open_since.pop(kind, None)
         self._metrics.source_watch_ends.labels(kind.value, end.value).inc()
+
+    def idle_timeout_measured(self, kind: Kind, seconds: float | None) -> None:
+        """Record whether an idle timeout keeps this kind's watches short."""
+        self._idle_timeouts[kind] = seconds
+
+    def idle_timeout(self) -> float | None:
+        """Return the seconds after which a load balancer closes idle watches, if one does."""
+        return min(filter(None, self._idle_timeouts.copy().values()), default=None)
 
     def contact(self, kind: Kind) -> None:
         """Record that the agent has just heard from the API server about this resource kind."""

@@ -55,6 +55,7 @@ class Reporter:
         node: This node's name.
         store: Where to look up the Services that events refer to. It is only read.
         names_services: Whether metrics may name the Services that fail.
+        idle_timeout: Returns the seconds after which a load balancer closes idle watches, or None.
     """
 
     metrics: Metrics
@@ -66,6 +67,7 @@ class Reporter:
     failover: FailoverLevel = FailoverLevel.NONE
     store: Store = field(default_factory=lambda: Store(""))
     names_services: bool = False
+    idle_timeout: Callable[[], float | None] = lambda: None
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
@@ -128,7 +130,10 @@ class Reporter:
             }
             for (service, address, port), error in unbound.items()
         }
+        seconds = self.idle_timeout()
+        shortened = {"": {"seconds": round(seconds)}} if seconds else {}
         with self._lock:
+            self._conditions.set(ProxyCondition.WATCHES_SHORTENED, shortened)
             self._conditions.set(ProxyCondition.CONNTRACK_CLEANUP_FAILING, lasting_cases(cleaners))
             self._conditions.set(ProxyCondition.HEALTH_CHECK_PORT_UNBOUND, ports)
             self._check_health()

@@ -12,9 +12,11 @@ The ``observer`` fixture records the requests made, and the reason that each wat
 """
 
 import itertools
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -23,7 +25,7 @@ import pytest
 from agent.proxy.cluster.api_source import ApiSource
 from agent.proxy.cluster.objects import LABEL_HEADLESS, LABEL_PROXY_NAME, Key, Kind
 from agent.proxy.cluster.source import Deleted, ObjectRejected, Upserted, WatchEndReason
-from tests.extended.proxy.cluster.api_client import RecordingObserver, Sink
+from tests.extended.proxy.cluster.api_client import PLURALS, RecordingObserver, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault
 from tests.support.fakes.handler import Handler
 from tests.support.objects import endpoint_slice, named_node, port, service
@@ -657,3 +659,80 @@ def test_no_list_is_sent_before_the_retry_after_delay(
 
     sink.wait(lambda: observer.started.count(Kind.SERVICE) >= 3)
     assert len(server.seen("list", "services")) == 2
+
+
+def test_everything_is_listed_again_even_if_no_request_fails(
+    server: FakeAPIServer, source: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A load balancer can hide a restore of etcd, whose lost changes no watch reports."""
+    monkeypatch.setattr("agent.proxy.cluster.api_source._RELIST_SECONDS", (1.0, 1.0))
+    _, sink = source()
+
+    sink.wait(lambda: all(sink.lists(kind) >= 3 for kind in PLURALS))
+    assert server.seen("watch", "services")[0].query["timeoutSeconds"] == "1"
+
+
+@pytest.fixture(name="cut_idle_watches")
+def _cut_idle_watches(
+    server: FakeAPIServer, observer: RecordingObserver, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[Sink, int], None]:
+    """A function that closes all watches a second after each of the next few Service watches."""
+    server.bookmark_seconds = 3600
+    monkeypatch.setattr("agent.proxy.cluster.watch_length._MIN_IDLE_TIMEOUT_SECONDS", 0.9)
+    cuts = itertools.count(1)
+
+    def cut(sink: Sink, times: int) -> None:
+        for number in itertools.islice(cuts, times):
+            sink.wait(lambda n=number: observer.started.count(Kind.SERVICE) == n)
+            time.sleep(1)
+            server.cut()
+
+    return cut
+
+
+def test_an_idle_timeout_leaves_the_watches_of_a_busy_kind_long(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver, cut_idle_watches: Any
+) -> None:
+    _, sink = source()
+    is_done = threading.Event()
+
+    def change_endpoints() -> None:
+        ips = itertools.cycle(["10.0.0.1", "10.0.0.2"])
+        while not is_done.wait(0.1):
+            server.put(endpoint_slice("s", next(ips)))
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(change_endpoints)
+        try:
+            cut_idle_watches(sink, 2)
+        finally:
+            is_done.set()
+    sink.wait(lambda: min(map(observer.started.count, PLURALS)) >= 3)
+
+    third = [server.seen("watch", plural)[2] for plural in ("services", "endpointslices")]
+    assert [watch.query["timeoutSeconds"] for watch in third] == ["1", "2700"]
+
+
+def test_a_long_watch_that_meets_a_known_idle_timeout_is_renewed_at_once(
+    server: FakeAPIServer,
+    source: Start,
+    observer: RecordingObserver,
+    cut_idle_watches: Any,
+    *,
+    monkeypatch: pytest.MonkeyPatch,
+    logs: list[Any],
+) -> None:
+    """A pause would be logged, and followed by a version check."""
+    monkeypatch.setattr("agent.proxy.cluster.watch_length._RETRY_LONG_SECONDS", (0.5, 0.5))
+    _, sink = source()
+    cut_idle_watches(sink, 2)
+    lists, lines = len(server.seen("list", "services")), len(logs)
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 4)
+    time.sleep(1)
+    server.cut()
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) == 5)
+
+    lengths = [watch.query["timeoutSeconds"] for watch in server.seen("watch", "services")]
+    assert lengths[2:5] == ["1", "2700", "1"]
+    assert len(server.seen("list", "services")) == lists
+    assert [line for line in logs[lines:] if line["kind"] == "Service"] == []
