@@ -10,6 +10,7 @@ from agent.migration import rollback
 from agent.migration.cleanup import clean
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, kube_proxy_is_running
 from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.migration.wsl_guard import unblock_wsl_loopback
 from agent.proxy.sync.takeover import CleanupResult
 from agent.report.status.agent_socket import agent_is_running
 from agent.text import wrap_paragraph
@@ -83,6 +84,8 @@ def cleanup(
     """
     if keep_kube_proxy and (backend or leftovers):
         raise click.UsageError("--keep-kube-proxy can't be combined with --backend or --leftovers")
+    if not dry_run:
+        unblock_wsl_loopback()
     # A killed probe's interface is of no use to anyone, so remove it even if the rules must stay.
     scratch = list_scratch_interfaces().clean("probes", dry_run=dry_run)
     if scratch.items or scratch.problems:

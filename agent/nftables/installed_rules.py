@@ -11,7 +11,7 @@ from agent.linux.nftables_netlink import active_table_handle, has_table
 from agent.linux.subprocess_runner import Runner
 from agent.linux.sysctl import routes_localnet
 from agent.nftables.kernel import calico, program
-from agent.nftables.kernel.guard_table import write_guard_table
+from agent.nftables.kernel.guard_table import rewrite_guard, write_guard_table
 from agent.nftables.rules.chains import (
     CLUSTER_IPS,
     NODE_PORTS,
@@ -100,6 +100,12 @@ class NftablesRules:
             and all(nftables_netlink.rule_expressions(Family.V4, table, name) for name in chains)
             for table in (GUARD_TABLE, TABLE)
         )
+
+    def update_loopback_guard(self) -> None:
+        """Rewrite the guard in the guard table and in the main one, where they exist."""
+        for table in (GUARD_TABLE, TABLE):
+            if has_table(Family.V4, table):
+                rewrite_guard(self._runner, table)
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield the existing tables of ``proxies``, treating the Calico marker as onenth's."""

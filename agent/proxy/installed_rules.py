@@ -69,6 +69,9 @@ class InstalledRules(Protocol):
     def has_loopback_guard(self) -> bool:
         """Return whether ``ProxyMode.write_loopback_guard``'s rule exists, or raise KernelError."""
 
+    def update_loopback_guard(self) -> None:
+        """Bring any loopback guard of this mode up to date, or raise KernelError."""
+
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:
         """Return the chains, tables and other state that the given proxies created in this mode.
 

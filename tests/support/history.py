@@ -9,13 +9,15 @@ import pytest
 from tests.support import programs
 from tests.support.paths import ROOT
 
-#: Version 0.2.0.
-RELEASE = "d592bfe1"
+VERSION_0_2 = "d592bfe1"
+#: Version 0.3.0.
+RELEASE = "55cf1f78"
 #: Add a commit when users have stored something that none of these writes.
 EARLIER_COMMITS = (
     "1aa77137",  # the configuration file, Helm values, labels, annotations and kernel rules
     "542eec94",  # kernel rules with write stamps
-    RELEASE,  # IP sets, failure counters, the trace table, and values for an init container
+    VERSION_0_2,  # IP sets, failure counters, the trace table, and values for an init container
+    RELEASE,  # failure counters per endpoint and client
 )
 
 

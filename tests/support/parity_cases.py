@@ -225,7 +225,8 @@ def _without_guard_additions(tables: AnyTables) -> AnyTables:
     added = chains.pop(INPUT_FIREWALL, None)
     if not added:
         return tables
-    additions = {*added, f"-j {INPUT_FIREWALL}"}
+    forwarded = (rule.replace("! -i lo ", "! -i loopback0 ") for rule in added)
+    additions = {*forwarded, f"-j {INPUT_FIREWALL}"}
     for chain, rules in chains.items():
         chains[chain] = [
             rule.replace(f"{NOT_LOOPBACK} ", "") for rule in rules if rule not in additions

@@ -9,6 +9,8 @@ deleted with the sysctl still on. Like KUBE-FIREWALL in iptables mode, the guard
 long as the sysctl is on.
 """
 
+from collections.abc import Iterator
+
 from agent.linux.nft.runner import NftRunner
 from agent.linux.subprocess_runner import Runner
 from agent.nftables.rules.chains import loopback_guard
@@ -25,8 +27,18 @@ def write_guard_table(runner: Runner) -> None:
     table = f"ip {GUARD_TABLE}"
     # Deleting a missing table is an error, so add it first.
     lines = [f"{verb} table {table}" for verb in ("add", "delete", "add")]
+    NftRunner(runner).write("\n".join([*lines, *_chain_commands(table), ""]), table=table)
+
+
+def rewrite_guard(runner: Runner, name: str) -> None:
+    """Replace the guard's rules in the table ``name``. Raises like ``write_guard_table``."""
+    table = f"ip {name}"
+    NftRunner(runner).write("\n".join([*_chain_commands(table), ""]), table=table)
+
+
+def _chain_commands(table: str) -> Iterator[str]:
     for name, chain in loopback_guard().items():
         hook = f" {{ {chain.hook} ; }}" if chain.hook else ""
-        lines.append(f"add chain {table} {name}{hook}")
-        lines += [f"add rule {table} {name} {rule}" for rule in chain.rules]
-    NftRunner(runner).write("\n".join([*lines, ""]), table=table)
+        yield f"add chain {table} {name}{hook}"
+        yield f"flush chain {table} {name}"
+        yield from (f"add rule {table} {name} {rule}" for rule in chain.rules)

@@ -35,6 +35,7 @@ from agent.proxy.state.limits import MAX_SERVICE_ENDPOINTS
 from agent.proxy.state.model import (
     COUNTER_INVALID,
     NFTABLES_MODE_TABLE,
+    WSL_LOOPBACK,
     Algorithm,
     DetectLocal,
     NodeConfig,
@@ -345,7 +346,7 @@ def loopback_guard() -> dict[str, NftChain]:
     A loopback source is always forged, even if the packet matches an established flow.
     """
     verdicts = ("ct state established,related accept", "ct status dnat accept", "drop")
-    from_outside = f'{_LOOPBACK[Family.V4]} iifname != "lo"'
+    from_outside = f'{_LOOPBACK[Family.V4]} iifname != "lo" iifname != "{WSL_LOOPBACK}"'
     rules = (
         f"ip saddr {from_outside} drop",
         f"ip daddr {from_outside} goto {LOOPBACK_GUARD}-drop",

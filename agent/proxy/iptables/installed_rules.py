@@ -14,8 +14,9 @@ from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 from agent.proxy.iptables.kernel.installed import read_services
 from agent.proxy.iptables.kernel.iptables import Iptables
 from agent.proxy.iptables.kernel.legacy_size import TableSize, read_size
-from agent.proxy.iptables.kernel.localnet import has_guard
+from agent.proxy.iptables.kernel.localnet import has_guard, write_guard
 from agent.proxy.iptables.rules import chain_names
+from agent.proxy.iptables.rules.base_chains import INPUT_FIREWALL
 from agent.proxy.ipvs_sets import ipvs_set_names
 from agent.proxy.state.model import Proxy
 from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
@@ -83,8 +84,18 @@ class IptablesRules:
 
     def has_loopback_guard(self) -> bool:
         """Return whether either backend has the loopback guard, which the kubelet writes too."""
-        tools = (tool for tool in self._tools if tool.has_table(Family.V4, "filter"))
-        return any(has_guard(Iptables(tool, Family.V4, runner=self._runner)) for tool in tools)
+        return any(map(has_guard, self._ipv4_filter_tables()))
+
+    def update_loopback_guard(self) -> None:
+        """Add any missing rules to the guard, in each backend that has onenth's part of it."""
+        for iptables in self._ipv4_filter_tables():
+            if iptables.chain("filter", INPUT_FIREWALL) is not None:
+                write_guard(iptables)
+
+    def _ipv4_filter_tables(self) -> Iterator[Iptables]:
+        for tool in self._tools:
+            if tool.has_table(Family.V4, "filter"):
+                yield Iptables(tool, Family.V4, runner=self._runner)
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield a removal step for each backend in which ``proxies`` may have left rules.

@@ -10,7 +10,7 @@ from agent.addresses import Family, is_loopback
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.syntax.canonical import canonical
 from agent.proxy.iptables.syntax.rule import comment, rule
-from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
+from agent.proxy.state.model import COUNTER_INVALID, WSL_LOOPBACK, NodeConfig
 
 NODE_PORTS_COMMENT = "kubernetes service nodeports; NOTE: this must be the last rule in this chain"
 LOOPBACK_SOURCE_COMMENT = "block incoming packets with a loopback source"
@@ -138,7 +138,10 @@ def needs_localnet_guard(node: NodeConfig) -> bool:
 
 def guard_chains() -> dict[str, list[str]]:
     """Return the rules of the localnet guard's chains in the filter table, by chain."""
-    return {chain_names.KUBELET_FIREWALL: [localnet_guard()], INPUT_FIREWALL: _incoming_guard()}
+    return {
+        chain_names.KUBELET_FIREWALL: [localnet_guard()],
+        INPUT_FIREWALL: [rule(f"-i {WSL_LOOPBACK}", to="RETURN"), *_incoming_guard("lo")],
+    }
 
 
 def localnet_guard() -> str:
@@ -154,8 +157,8 @@ def localnet_guard() -> str:
     )
 
 
-def _incoming_guard() -> list[str]:
-    """Return the rules that drop what ``localnet_guard`` lets in from other hosts.
+def _incoming_guard(trusted: str) -> list[str]:
+    """Return the rules that drop what ``localnet_guard`` lets in, except on a trusted interface.
 
     Servers would take a packet with a source in 127.0.0.0/8 for the node's own, and it would be
     exempt from ``externalTrafficPolicy: Local``. There is no exception for established flows, since
@@ -166,14 +169,15 @@ def _incoming_guard() -> list[str]:
     """
     sent_to_loopback = "-m conntrack --ctorigdst 127.0.0.0/8 --ctdir ORIGINAL"
     return [
-        rule(comment(LOOPBACK_SOURCE_COMMENT), "-s 127.0.0.0/8 ! -i lo", to="DROP"),
-        rule(comment(LOOPBACK_DESTINATION_COMMENT), "! -i lo", sent_to_loopback, to="DROP"),
+        rule(comment(LOOPBACK_SOURCE_COMMENT), f"-s 127.0.0.0/8 ! -i {trusted}", to="DROP"),
+        rule(comment(LOOPBACK_DESTINATION_COMMENT), f"! -i {trusted}", sent_to_loopback, to="DROP"),
     ]
 
 
 def _forward_rules(node: NodeConfig, mark: str) -> list[str]:
-    # Forwarded packets bypass the guard's chains, and the rules below would accept them.
-    rules = _incoming_guard() if needs_localnet_guard(node) else []
+    # Forwarded packets bypass the guard's chains, and the rules below would accept them. None
+    # comes from lo.
+    rules = _incoming_guard(WSL_LOOPBACK) if needs_localnet_guard(node) else []
     # NAT isn't applied to packets that conntrack considers INVALID, such as those outside the TCP
     # window. The receiver would reply with an RST that kills the connection, so drop them
     # (kubernetes/kubernetes#74839). nf_conntrack_tcp_be_liberal makes out-of-window packets valid,

@@ -22,7 +22,7 @@ from tests.extended.kernel.migration.takeover import (
 )
 from tests.extended.kernel.proxy.loopback import route_client_loopback_to_node
 from tests.support.deploy import helm
-from tests.support.history import EARLIER_COMMITS, RELEASE, check_out
+from tests.support.history import EARLIER_COMMITS, VERSION_0_2, check_out
 from tests.support.netns.connections import DialTarget, dial, no_connection_fails
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import (
@@ -43,6 +43,7 @@ STICKY, DNS, DELETED = "10.97.1.1", "10.97.1.2", "10.97.1.3"
 RESTRICTED = "10.97.1.4"
 STICKY_CLIENTS = [f"192.168.0.{number}" for number in range(100, 120)]
 UDP_FLOWS = 20
+BEFORE_0_2 = EARLIER_COMMITS[: EARLIER_COMMITS.index(VERSION_0_2)]
 
 
 class Node(contextlib.ExitStack):
@@ -190,7 +191,7 @@ def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(
 
     with no_connection_fails(node.testbed, (A, 80), (B, 80), (NODE_IPS[0], NODE_PORT)):
         old.stop()
-        if commit == RELEASE and node.backend != NFTABLES:
+        if commit not in BEFORE_0_2 and node.backend != NFTABLES:
             node.empty_recent_lists()
         node.start(ROOT).wait_ready()
 
@@ -205,7 +206,7 @@ def test_an_upgrade_keeps_nothing_stale(node: Node, commit: str) -> None:
     """A Service and a sticky endpoint go away between the two agents."""
     node.put_restricted_service()
     old = node.start(node.old_tree)
-    if commit == RELEASE:
+    if commit == VERSION_0_2:  # later versions' trace table is harmless, and stays
         node.run(node.old_tree, "explain", f"{A}:80", "--connect", "--from=node")
         assert node.has_trace_table()
     responder(node.open_udp_flow(DELETED))
@@ -228,7 +229,7 @@ def test_an_upgrade_keeps_nothing_stale(node: Node, commit: str) -> None:
     assert upgraded == node.kernel_state()
 
 
-@pytest.mark.parametrize("commit", [commit for commit in EARLIER_COMMITS if commit != RELEASE])
+@pytest.mark.parametrize("commit", BEFORE_0_2)
 @pytest.mark.parametrize("backend", ["nft"])
 def test_route_localnet_stays_on_and_guarded(node: Node) -> None:
     """Before 0.2.0, it was on by default in iptables mode, and others may rely on it."""

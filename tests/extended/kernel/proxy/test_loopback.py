@@ -130,5 +130,5 @@ def test_init_in_nftables_mode_protects_loopback_with_a_separate_table(host: Hos
     host.namespace.run([*onenth, "init", *flags])
     assert read_route_localnet(host) == "1"
     guard = nftables_objects(host.namespace, "onenth-loopback", "IPv4")
-    assert guard["loopback-guard"][2].startswith('ip daddr 127.0.0.0/8 iifname != "lo" goto ')
+    assert guard["loopback-guard"][2].startswith('ip daddr 127.0.0.0/8 iifname != "lo" ')
     assert guard["loopback-guard-drop"][-1] == "drop"

@@ -190,7 +190,7 @@ _INCOMING_GUARD = [
     ),
 ]
 _FORWARD = [
-    *_INCOMING_GUARD,
+    *(rule.replace("! -i lo ", "! -i loopback0 ") for rule in _INCOMING_GUARD),
     "-m conntrack --ctstate INVALID(?: <accounted> ct_state_invalid_dropped_pkts)? -j DROP",
     (
         '-m comment --comment "kubernetes forwarding rules" -m mark --mark <mark>/<same_mark>'
@@ -244,7 +244,7 @@ WRITTEN: dict[str, dict[str, list[str]]] = {
         "KUBE-SVC-TREE-": _with_tree(_EXTERNAL + _FILTER_NODEPORTS + _FIREWALL),
         "KUBE-FORWARD": _FORWARD,
         "KUBE-FIREWALL": _KUBELET,
-        "KUBE-FIREWALL-INPUT": _INCOMING_GUARD,
+        "KUBE-FIREWALL-INPUT": ["-i loopback0 -j RETURN", *_INCOMING_GUARD],
         "KUBE-PROXY-CANARY": [],
         "KUBE-PROXY-PROBE": _with_tree(_EXTERNAL + _FILTER_NODEPORTS + _FIREWALL),
     },

@@ -59,8 +59,11 @@ def test_a_node_with_node_port_addresses_gets_the_expected_base_chains() -> None
         ),
         "loopback-guard": NftChain(
             (
-                'ip saddr 127.0.0.0/8 iifname != "lo" drop',
-                'ip daddr 127.0.0.0/8 iifname != "lo" goto loopback-guard-drop',
+                'ip saddr 127.0.0.0/8 iifname != "lo" iifname != "loopback0" drop',
+                (
+                    'ip daddr 127.0.0.0/8 iifname != "lo" iifname != "loopback0"'
+                    " goto loopback-guard-drop"
+                ),
             ),
             "type filter hook prerouting priority -120",
         ),
