@@ -193,13 +193,18 @@ class AddressReader:
         requested = parse_ip(service.spec.load_balancer_ip or "")
         self._requested_ip = requested[1] if requested else ""
 
-    def in_family(self, family: Family) -> FamilyAddresses:
+    def in_family(self, family: Family, cluster_ip: str) -> FamilyAddresses:
         """Return what is served in one IP family, and add the reasons for the rest."""
         external = self._usable_ips(self._external.get(family, []), EXTERNAL_IP)
         vips = self._vips.get(family, [])
         ranges = self._ranges.get(family, [])
         if not self._has_ranges or any(prefix_length(cidr) == 0 for cidr in ranges):
             return FamilyAddresses(external, self._usable_ips(vips, LOAD_BALANCER_IP))
+
+        # "minikube tunnel" reports the cluster IP as the load balancer's. Pods depend on that IP,
+        # so it is only served as a cluster IP, to which source ranges never apply.
+        vips = [ip for ip in vips if ip != cluster_ip]
+        external = tuple(ip for ip in external if ip != cluster_ip)
 
         # An external IP's rule accepts every client. So if the IP is also a load balancer IP,
         # whatever its ipMode, it is only served as that.

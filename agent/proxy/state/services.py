@@ -246,7 +246,7 @@ class _ServiceReader:
 
     def ports(self, family: Family) -> tuple[ServicePort, ...]:
         """Return the valid ports for an IP family in ``cluster_ips``, and then any closed ones."""
-        addresses = self.addresses.in_family(family)
+        addresses = self.addresses.in_family(family, self.cluster_ips[family])
         base = self._base(family, addresses)
         ports: dict[tuple[str, str], ServicePort] = {}
         for spec in self._ports:

@@ -173,9 +173,7 @@ class _Compiler:
 
     def _add_dispatch_rules(self) -> None:
         port = self.port
-        if self.restricted and self.selection.usable and port.cluster_ip in port.load_balancer_ips:
-            pass  # a cluster IP rule would come first, and let every client in
-        elif port.cluster_ip and self.has_internal_endpoints:
+        if port.cluster_ip and self.has_internal_endpoints:
             target = self.internal_chain
             self._add(DispatchChain.NAT_SERVICES, port.cluster_ip, "cluster IP", target)
         elif port.cluster_ip:

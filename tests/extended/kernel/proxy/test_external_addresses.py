@@ -70,10 +70,16 @@ def test_an_external_ip_does_not_bypass_the_ranges(cluster: SmallCluster, mode: 
         assert outcome(cluster, ip, is_denied=True) == "dropped"
 
 
-def test_a_cluster_ip_does_not_bypass_the_ranges(cluster: SmallCluster) -> None:
-    objects = web(cluster, ingress=["10.96.3.1"], loadBalancerSourceRanges=[OTHER_RANGE])
-    with cluster.putting(*objects):
-        assert outcome(cluster, "10.96.3.1", is_denied=True) == "dropped"
+@pytest.mark.parametrize("ranges", [[OTHER_RANGE], ["bogus"]])
+@pytest.mark.parametrize("ip", ["10.96.3.1", "fd00:96::3:1"])
+def test_ranges_do_not_apply_to_a_cluster_ip_that_is_also_the_load_balancer_ip(
+    cluster: SmallCluster, ip: str, ranges: list[str]
+) -> None:
+    """That is what "minikube tunnel" reports."""
+    with cluster.putting(*web(cluster, ingress=[ip], loadBalancerSourceRanges=ranges)):
+        outcomes = dial(cluster.testbed.pods[1].namespace, {"pod": DialTarget(ip, 80)})
+
+    assert outcomes["pod"].split()[0] == "pod-1"
 
 
 @pytest.mark.parametrize("ranges", [[OTHER_RANGE], ["bogus"]])
