@@ -230,6 +230,19 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     failures_not_counted: str = ""  # why that list may be empty although Services fail
     invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
 
+    def without_clients(self) -> Status:
+        """Return a copy that doesn't tell which addresses called which Services."""
+
+        def anonymous(rows: Iterable[FailingService]) -> tuple[FailingService, ...]:
+            return tuple(msgspec.structs.replace(row, clients=()) for row in rows)
+
+        return msgspec.structs.replace(
+            self,
+            failing_services=anonymous(self.failing_services),
+            past_failures=anonymous(self.past_failures),
+            invalid_flows=(),
+        )
+
     def details(self, condition: Condition, family: str = "") -> tuple[str, ...]:
         """Return the text of each case that a condition has in an IP family, or on the node."""
         for each in self.conditions:

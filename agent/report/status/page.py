@@ -2,7 +2,8 @@
 
 The status names the Services of all namespaces, so it is served only to loopback clients such as
 kubectl port-forward. Having one of the node's other addresses isn't enough, because a pod's
-connection can be masqueraded or proxied to get one.
+connection can be masqueraded or proxied to get one. Clients' addresses are only for root, since the
+kernel too shows conntrack to no one else.
 
 The page shows connection counts from ``onenth top``, which runs on demand in a low-priority child
 process so that it doesn't delay rule updates.
@@ -22,7 +23,9 @@ from pathlib import Path
 import msgspec
 from aiohttp import hdrs, web
 
+from agent.linux.listeners import connection_owner
 from agent.linux.subprocess_runner import PYTHON_MODULE, ChildProcess, python_environment
+from agent.report.http.local_http import is_trusted
 from agent.report.http.responses import JSON, TEXT, Document, Handler, header, text
 from agent.report.status.document import Status
 
@@ -77,10 +80,19 @@ def _page_handler(status: Callable[[str], Status]) -> Handler:
     async def handle(request: web.BaseRequest) -> web.Response:
         if "text/html" in header(request, hdrs.ACCEPT):
             return web.Response(text=page, content_type="text/html", headers=headers)
-        body = msgspec.json.encode(status(request.query.get("about", "")))
-        return web.Response(body=body, content_type=JSON)
+        full = status(request.query.get("about", ""))
+        public = full.without_clients()
+        shown = full if full == public or _is_from_root(request) else public
+        return web.Response(body=msgspec.json.encode(shown), content_type=JSON)
 
     return handle
+
+
+def _is_from_root(request: web.BaseRequest) -> bool:
+    """Return whether root or the agent's user sent a request, as with kubectl port-forward."""
+    client, server = (request.get_extra_info(end) for end in ("peername", "sockname"))
+    owner = connection_owner(client[:2], server[:2]) if client and server else None
+    return owner is not None and is_trusted(owner)
 
 
 class _TopRunner:

@@ -4,11 +4,15 @@ import json
 
 import pytest
 
+from agent.addresses import bracketed
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from tests.support.commands import onenth
+from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.running import HOST_IPS, Host, fetch
 from tests.support.netns.small_cluster import SmallCluster
+from tests.support.netns.users import NOBODY
 from tests.support.objects import NODE, endpoint, endpoint_slice, service
+from tests.support.wait import until
 
 SPECIFIC = (f"{HOST_IPS[0]}:10249", f"[{HOST_IPS[1]}]:10249")
 WILDCARDS = ("0.0.0.0:10249", "[::]:10249")
@@ -57,3 +61,22 @@ def test_a_pod_gets_the_metrics_but_not_the_status(backend: str) -> None:
         for ip in (NODE_IPS[0], "10.96.3.1"):
             assert fetch(pod, f"http://{ip}:10249/metrics").status == 200
             assert fetch(pod, f"http://{ip}:10249/statusz").status == 403
+
+
+@pytest.mark.parametrize("server", ["127.0.0.1", "::1"])
+def test_only_root_reads_the_addresses_of_failing_clients(server: str) -> None:
+    with SmallCluster("nft", "--metrics-bind-address=[::]:10249") as cluster:
+        cluster.put(service("empty", "10.96.3.1"))
+        node, pod = cluster.testbed.node, cluster.testbed.pods[0]
+
+        def clients(user: int) -> list[list[str]]:
+            curl = ["curl", "--silent", f"http://{bracketed(server)}:10249/statusz"]
+            status = json.loads(node.run(["setpriv", f"--reuid={user}", *curl]).stdout)
+            return [row["clients"] for row in status["failingServices"]]
+
+        def fail_and_read() -> list[list[str]]:
+            dial(pod.namespace, {"call": DialTarget("10.96.3.1", 80)})
+            return clients(0)
+
+        until(lambda: fail_and_read() == [[pod.ips[0]]])
+        assert clients(NOBODY) == [[]]
