@@ -34,8 +34,11 @@ _BATCH_SIZE = 32
 #: Once scans have been failing for this long, retries no longer cover earlier changes. Those would
 #: otherwise pile up forever on a node whose conntrack table can't be read.
 _MAX_BACKLOG_SECONDS = 600.0
-#: How long a handshake gets to complete before its entry is deleted, and how many share that wait.
-_GRACE_SECONDS = 0.2
+#: How long an entry gets to see a reply before it is deleted: a handshake with a removed endpoint,
+#: and a flow that may be exempt from the Service rules.
+_HANDSHAKE_GRACE_SECONDS = 0.2
+_REPLY_GRACE_SECONDS = 4.0
+#: How many entries share one such wait.
 _MAX_WAITING = 10_000
 
 
@@ -43,8 +46,8 @@ class Cleaner(Worker):
     """Scans the conntrack table of the network namespace in which its thread was started."""
 
     cpu_share = 0.5
-    #: The least gap in the rules that calls for a scan, even if no Service has changed.
-    _min_gap = Gap.KNOWN
+    #: The gaps in the rules that call for a scan, even if no Service has changed.
+    _gaps = frozenset({Gap.KNOWN, Gap.REPAIRED})
 
     def __init__(self, name: str, measure: Measure) -> None:
         super().__init__(name, _FAILURE_EVENT)
@@ -59,7 +62,7 @@ class Cleaner(Worker):
         if not isinstance(event, DestinationsChanged):
             return
         changes = list(filter(self._is_relevant, event.changes))
-        if changes or event.gap >= self._min_gap:
+        if changes or event.gap in self._gaps:
             with self._lock:
                 self._pending[event.family].append(event._replace(changes=changes))
                 self._retries = 0
@@ -109,8 +112,17 @@ class Cleaner(Worker):
             if deleted:
                 log.info("stale conntrack entries deleted", count=deleted)
 
+    def _after_grace(
+        self, entries: Iterable[ConntrackEntry], seconds: float
+    ) -> Iterator[Sequence[ConntrackEntry]]:
+        """Yield the entries in large groups, each ``seconds`` after it was read."""
+        for waiting in itertools.batched(entries, _MAX_WAITING, strict=False):
+            if not self.sleep_unless_stopped(seconds):
+                return
+            yield waiting
+
     @abstractmethod
-    def _is_relevant(self, change: DestinationChange) -> bool:
+    def _is_relevant(self, change: DestinationChange, /) -> bool:
         """Return whether a Service's change can make this cleaner's kind of entry stale."""
 
     @abstractmethod
@@ -121,17 +133,10 @@ class Cleaner(Worker):
 
 
 class UntranslatedCleaner(Cleaner):
-    """Deletes the unanswered connections that began while their Service had no DNAT rules.
+    """Deletes the TCP and SCTP handshakes that began while their Service had no DNAT rules.
 
     Such an entry has no DNAT, so it blackholes every later packet, and each of those renews it.
-    The rules may have been missing without the agent seeing it, if another program flushed them and
-    then restored its own copy. The kernel filters this dump, so it is cheap enough to repeat.
-
-    If that may have happened, a UDP flow that a server on the node has answered is deleted too. It
-    would stay with that server for as long as the client keeps sending.
     """
-
-    _min_gap = Gap.SUSPECTED
 
     def __init__(self, measure: Measure) -> None:
         super().__init__("conntrack-untranslated", measure)
@@ -140,26 +145,56 @@ class UntranslatedCleaner(Cleaner):
         return not _translated(change.after) <= _translated(change.before)
 
     def _stale(
-        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
     ) -> Iterator[Sequence[ConntrackEntry]]:
         def is_stale(entry: ConntrackEntry) -> bool:
-            destination = current.at(entry.protocol, entry.destination)
-            # An external IP can also be its own endpoint, which needs no translation.
-            if destination is None or destination.serves(entry.endpoint):
+            return entry.protocol != "udp" and _missed_dnat(entry, current)
+
+        if current.services():
+            entries = conntrack.connections(family, dnat=False, replied=False)
+            yield from in_batches(filter(is_stale, entries))
+
+
+class PeriodicCleaner(Cleaner):
+    """Deletes the flows that may have begun while another program had flushed the rules.
+
+    If that program restored its own copy, the agent finds no drift, so any commit calls for a scan
+    within a sync period. The kernel filters these dumps, so they are cheap enough to repeat.
+
+    Usually nothing was flushed, and a flow without DNAT is one that an administrator has exempted.
+    Its reply may be on the way, so it gets a few seconds to arrive.
+    """
+
+    _gaps = frozenset({Gap.SUSPECTED})
+
+    def __init__(self, measure: Measure) -> None:
+        super().__init__("conntrack-periodic", measure)
+
+    def _is_relevant(self, _change: DestinationChange, /) -> bool:
+        return False
+
+    def _stale(
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
+    ) -> Iterator[Sequence[ConntrackEntry]]:
+        def is_stale(entry: ConntrackEntry) -> bool:
+            return _missed_dnat(entry, current)
+
+        def is_with_the_wrong_server(entry: ConntrackEntry) -> bool:
+            destination = current.at("udp", entry.destination)
+            if destination is None or works_without_dnat(entry, current):
                 return False
-            if not destination.selected and entry.protocol == "udp":
-                return not conntrack.is_established(entry)  # no endpoint could answer instead
-            return not works_without_dnat(entry, current)
+            # A server on the node may keep its flows for as long as no endpoint could answer.
+            is_wanted = destination.selected or entry.destination[0] not in current.host_ips
+            return bool(is_wanted) and is_stale(entry)
 
         if not current.services():
             return
-        entries = conntrack.connections(family, dnat=False, replied=False)
-        if any(event.gap is Gap.SUSPECTED for event in events):
-            answered = conntrack.connections(family, "udp", dnat=False, replied=True)
-            entries = itertools.chain(entries, answered)
-        yield from itertools.batched(
-            filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH, strict=False
-        )
+        answered = conntrack.connections(family, "udp", dnat=False, replied=True)
+        yield from in_batches(filter(is_with_the_wrong_server, answered))
+
+        unanswered = filter(is_stale, conntrack.connections(family, dnat=False, replied=False))
+        for waiting in self._after_grace(unanswered, _REPLY_GRACE_SECONDS):
+            yield from _still_stale(family, waiting, is_stale)
 
 
 class UnansweredCleaner(Cleaner):
@@ -199,31 +234,48 @@ class UnansweredCleaner(Cleaner):
             return destination is not None and not destination.selects(entry.endpoint)
 
         entries = filter(is_stale, conntrack.connections(family, "tcp", dnat=True, replied=False))
-        for waiting in itertools.batched(entries, _MAX_WAITING, strict=False):
-            if not self.sleep_unless_stopped(_GRACE_SECONDS):
-                return
+        for waiting in self._after_grace(entries, _HANDSHAKE_GRACE_SECONDS):
             with_data = self._fast_open(family)
             without_data = (
                 entry
                 for entry in waiting
                 if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
             )
-            for batch in itertools.batched(without_data, _BATCH_SIZE, strict=False):
-                yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
+            yield from _still_stale(family, without_data, is_stale)
+
+
+def in_batches(entries: Iterable[ConntrackEntry]) -> Iterator[Sequence[ConntrackEntry]]:
+    """Group entries for deletion."""
+    return itertools.batched(entries, conntrack.DELETIONS_PER_BATCH, strict=False)
+
+
+def _still_stale(
+    family: Family, entries: Iterable[ConntrackEntry], is_stale: Callable[[ConntrackEntry], bool]
+) -> Iterator[Sequence[ConntrackEntry]]:
+    """Read entries again, and yield batches of those that are still unanswered and stale."""
+    for batch in itertools.batched(entries, _BATCH_SIZE, strict=False):
+        yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
+
+
+def _missed_dnat(entry: ConntrackEntry, current: Destinations) -> bool:
+    """Return whether an entry without DNAT goes to a Service that would have translated it."""
+    destination = current.at(entry.protocol, entry.destination)
+    # An external IP can also be its own endpoint, which needs no translation.
+    return destination is not None and not destination.serves(entry.endpoint)
 
 
 def works_without_dnat(entry: ConntrackEntry, current: Destinations) -> bool:
-    """Return whether a UDP flow to a Service's address gets replies without the Service's rules.
+    """Return whether a UDP flow without DNAT gets replies from the server that it is meant for.
 
     An administrator may have exempted it, so that it reaches the real load balancer, or the entry
     may be another program's view of it, in a conntrack zone of its own. Deleting it would end the
-    session. That doesn't apply to a server on the node, which may have answered in the Service's
-    place. If that flow is exempt, its next packet recreates the same entry.
+    session. But at the node's IPs, a local server may have answered in the Service's place, and at
+    a cluster IP, a router that answers DNS for any address. If such a flow is exempt after all, its
+    next packet recreates the same entry.
     """
-    if entry.protocol != "udp" or entry.endpoint != entry.destination:
-        return False
-    is_on_node = entry.destination[0] in current.host_ips and conntrack.is_in_default_zone(entry)
-    return conntrack.is_established(entry) and not is_on_node
+    ip = entry.destination[0]
+    is_ours = ip in current.host_ips or current.owner_of(ip) is not None
+    return conntrack.is_established(entry) and not (is_ours and conntrack.is_in_default_zone(entry))
 
 
 def with_protocol(

@@ -15,7 +15,13 @@ from agent.addresses import Family, SocketAddress, is_loopback
 from agent.linux import conntrack
 from agent.linux.conntrack import ConntrackEntry
 from agent.proxy.cluster.objects import Key
-from agent.proxy.conntrack.cleaner import Cleaner, Measure, with_protocol, works_without_dnat
+from agent.proxy.conntrack.cleaner import (
+    Cleaner,
+    Measure,
+    in_batches,
+    with_protocol,
+    works_without_dnat,
+)
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
 from agent.proxy.state.model import FailoverLevel, ServicePort
 from agent.proxy.sync.events import DestinationsChanged, Gap
@@ -80,7 +86,9 @@ class UdpCleaner(Cleaner):
                 return is_ejected or is_stuck or firewall.denies(entry, destination.port)
             if is_translated:
                 return conntrack.is_in_default_zone(entry) or former.had_endpoint(entry)
-            return not works_without_dnat(entry, current)
+            # An endpoint can have the Service's own address, so that its DNAT changed nothing.
+            was_endpoint = former.had_endpoint(entry) and conntrack.is_in_default_zone(entry)
+            return was_endpoint or not works_without_dnat(entry, current)
 
         if not (current.services() or former):
             return
@@ -89,9 +97,7 @@ class UdpCleaner(Cleaner):
             flows = conntrack.connections(family, "udp")
         else:
             flows = self._affected_flows(family, changes)
-        yield from itertools.batched(
-            filter(is_stale, flows), conntrack.DELETIONS_PER_BATCH, strict=False
-        )
+        yield from in_batches(filter(is_stale, flows))
 
     def _affected_flows(
         self, family: Family, changes: Sequence[DestinationChange]

@@ -53,9 +53,12 @@ def check_kernel_settings(
 
 
 def check_configured_sysctls(
-    family: Family, desired: Iterable[DesiredSetting]
+    family: Family, desired: Iterable[DesiredSetting], command: str
 ) -> Iterator[Finding]:
-    """Report the sysctls that don't have the value that the configuration asks for."""
+    """Report the sysctls that don't have the value that the configuration asks for.
+
+    ``command`` is the one that sets them.
+    """
     for setting in desired:
         actual = read_int(setting.name)
         if not setting.is_met_by(actual):
@@ -64,7 +67,7 @@ def check_configured_sysctls(
                 kind=FindingKind.KERNEL_SETTING,
                 family=family,
                 text=f"a configured setting is not in effect: {setting.name} {state}",
-                expected=f"{setting.value}, set by running 'onenth init' on the node"
+                expected=f"{setting.value}, set by running '{command}' on the node"
                 " (docs/security.md#sysctls); or change the agent's configuration to match",
             )
 

@@ -55,6 +55,7 @@ class KernelCheck:
         pod_ranges: The cluster's pod CIDRs, used to detect missing routes to pods. If empty, that
             check is skipped.
         sysctls: The values that the configuration asks for.
+        init_command: The command that sets them, for a user to run.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class KernelCheck:
         masquerade_all: bool,
         pod_ranges: Sequence[str] = (),
         sysctls: Sequence[DesiredSetting] = (),
+        init_command: str = "",
     ) -> None:
         self._store = store
         self._syncers = syncers
@@ -73,6 +75,7 @@ class KernelCheck:
         self._masquerade_all = masquerade_all
         self._pod_ranges = pod_ranges
         self._sysctls = sysctls
+        self._init_command = init_command
         self._reported: dict[Family, list[str]] = {family: [] for family in syncers}
         self._next_check_at = 0.0
         self._previous: list[Finding] = []
@@ -128,7 +131,7 @@ class KernelCheck:
         yield from check_affinity(family, self._syncers[family])
         yield from self._check_node_ports(family)
         if family is next(iter(self._syncers)):  # the families share these sysctls
-            yield from check_configured_sysctls(family, self._sysctls)
+            yield from check_configured_sysctls(family, self._sysctls, self._init_command)
 
     def _check_node_ports(self, family: Family) -> Iterator[Finding]:
         """Report node ports that are limited to the Node's primary IP, if it doesn't have one."""

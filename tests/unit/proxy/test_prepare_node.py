@@ -92,10 +92,10 @@ def test_a_configured_sysctl_is_a_finding_until_it_is_in_effect(tmp_path: Path) 
     config = load(*_FLAGS).config
     desired = desired_settings(config, tuple(Family))
 
-    findings = check_configured_sysctls(Family.V4, desired)
+    findings = check_configured_sysctls(Family.V4, desired, "onenth init")
     assert [finding.text.split(": ")[1] for finding in findings] == [
         f"{ROUTE_LOCALNET} is 0",
         f"{_LIBERAL} is 0",
     ]
     prepare(config)
-    assert not list(check_configured_sysctls(Family.V4, desired))
+    assert not list(check_configured_sysctls(Family.V4, desired, "onenth init"))

@@ -1,13 +1,20 @@
 """Test how the agent sets sysctls from an unprivileged container."""
 
-import sys
+import re
 from pathlib import Path
 
 import pytest
 
 from agent.linux.sysctl import ROUTE_LOCALNET, read_int
+from tests.support.netns.forked import run_onenth
 from tests.support.netns.pod_sandbox import pod_prefix
-from tests.support.netns.running import LOCALHOST_NODE_PORTS, NFTABLES, Host, nftables_objects
+from tests.support.netns.running import (
+    LOCALHOST_NODE_PORTS,
+    NFTABLES,
+    Host,
+    RunningAgent,
+    nftables_objects,
+)
 from tests.support.netns.shim import Shim
 from tests.support.wait import until
 
@@ -41,17 +48,33 @@ def test_route_localnet_stays_off_without_its_guard(host: Host, tmp_path: Path) 
     assert host.namespace.call(read_int, ROUTE_LOCALNET) == 0
 
 
-def test_a_refused_write_is_a_condition_that_onenth_init_ends(host: Host, tmp_path: Path) -> None:
-    """The running agent then serves node ports on 127.0.0.1 too, without a restart."""
-    prefix = pod_prefix(tmp_path, mounts_sysctls=False)
-    agent = host.agent(*LOCALHOST, "--iptables-sync-period=1s", prefix=prefix).start()
+def refused_agent(host: Host, directory: Path, *flags: str, backend: str = "nft") -> RunningAgent:
+    """Start an agent that can't write sysctls, and run the command that it suggests."""
+    prefix = pod_prefix(directory, mounts_sysctls=False)
+    flags = (*LOCALHOST, "--iptables-sync-period=1s", *flags)
+    agent = host.agent(*flags, prefix=prefix, backend=backend).start()
     line = agent.wait_logged("kernel setting or missing route affects connections")
-    assert "'onenth init'" in line["problem"]
-    assert "-d 127.0.0." not in agent.rules()
+    assert host.namespace.call(read_int, ROUTE_LOCALNET) == 0
 
-    flags = (*LOCALHOST, "--iptables-backend=nft", "--conntrack-max-per-core=0")
-    host.namespace.run([sys.executable, "-m", "agent", "init", "--strict", *flags])
+    (arguments,) = re.findall(r"'onenth (init.*?)'", line["problem"])
+    run_onenth(host.namespace, *arguments.split(), "--strict", check=True)
+    return agent
+
+
+def test_a_refused_write_is_a_condition_that_the_quoted_command_ends(host, tmp_path) -> None:
+    """The running agent then serves node ports on 127.0.0.1 too, without a restart."""
+    agent = refused_agent(host, tmp_path)
 
     agent.wait_rules("-d 127.0.0.", chain="KUBE-SERVICES")
-    verify = [sys.executable, "-m", "agent", "verify"]
-    until(lambda: "not in effect" not in host.namespace.run(verify, check=False).stdout)
+    until(lambda: "not in effect" not in run_onenth(host.namespace, "verify").stdout)
+
+
+def test_the_quoted_command_applies_the_agents_own_settings(host, tmp_path) -> None:
+    names = ROUTE_LOCALNET, ESTABLISHED, "net/netfilter/nf_conntrack_udp_timeout"
+    before = host.namespace.call(read_int, ESTABLISHED)
+    flags = "--conntrack-tcp-timeout-established=0", "--conntrack-udp-timeout=45s"
+
+    refused_agent(host, tmp_path, *flags, backend=NFTABLES)
+
+    assert [host.namespace.call(read_int, name) for name in names] == [1, before, 45]
+    assert nftables_objects(host.namespace, "onenth-loopback", "IPv4")

@@ -1,5 +1,6 @@
 """Test which UDP flows count as stale, with real conntrack entries but without an agent."""
 
+import socket
 from typing import Any
 from unittest import mock
 
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.errors import KernelError
 from agent.linux import conntrack
-from agent.proxy.conntrack.cleaner import UntranslatedCleaner
+from agent.proxy.conntrack.cleaner import PeriodicCleaner, UntranslatedCleaner
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.sync.events import Gap
@@ -85,10 +86,32 @@ def test_an_unanswered_flow_without_dnat_is_deleted(node: Node, to: Address) -> 
 
 
 @pytest.mark.parametrize("to", ADDRESSES)
-def test_an_answered_flow_without_dnat_is_kept_unless_the_node_answered(node, to):
+def test_an_answered_flow_without_dnat_is_kept_only_at_an_address_outside_the_cluster(node, to):
+    """A home router answers DNS queries for any address, even a cluster IP."""
     node.put(A, **EXPOSED)
 
-    assert node.keeps((to, to)) is (to != NODE_PORT)
+    assert node.keeps((to, to)) is (to == EXTERNAL_IP)
+
+
+@pytest.mark.parametrize("to", ADDRESSES)
+def test_an_answered_flow_without_dnat_is_kept_in_another_zone(node, to):
+    node.put(A, **EXPOSED)
+    insert(node, (to, to), "--zone", "5", "-u", "SEEN_REPLY")
+    node.namespace.call(node.cleaner.step)
+
+    assert flows(node.namespace, "-p", "udp")
+
+
+@pytest.mark.parametrize(("replacement", "is_kept"), [(EXTERNAL_IP[0], True), (B, False)])
+def test_a_flow_to_an_endpoint_at_the_services_own_address_follows_that_endpoint(
+    node, replacement, is_kept
+):
+    spec = EXPOSED | {"target_port": EXTERNAL_IP[1]}
+    node.put(EXTERNAL_IP[0], A, **spec)
+    node.namespace.call(node.cleaner.step)
+    node.put(replacement, **spec)
+
+    assert node.keeps((EXTERNAL_IP, EXTERNAL_IP)) is is_kept
 
 
 @pytest.mark.parametrize(
@@ -269,8 +292,54 @@ def test_a_failed_scan_loses_nothing_although_another_is_pending(node: Node) -> 
 @pytest.mark.parametrize(("endpoints", "is_kept"), [([], True), ([A], False)])
 def test_a_server_on_the_node_keeps_its_flow_unless_there_are_endpoints(node, endpoints, is_kept):
     """Another program's commit may have been a flush, during which that server answered."""
-    node.cleaner = UntranslatedCleaner(lambda *_: None)
+    node.cleaner = PeriodicCleaner(lambda *_: None)
     event = node.services.put(*endpoints, protocol="UDP", **EXPOSED)
     node.cleaner.observe(event._replace(gap=Gap.SUSPECTED))
 
     assert node.keeps((NODE_PORT, NODE_PORT)) is is_kept
+
+
+def suspect_a_flush(node, *endpoints):
+    node.cleaner = PeriodicCleaner(lambda *_: None)
+    event = node.services.put(*endpoints, protocol="UDP", **EXPOSED)
+    node.cleaner.observe(event._replace(gap=Gap.SUSPECTED))
+
+
+@pytest.mark.parametrize("endpoints", [[], [A]])
+@pytest.mark.parametrize(("to", "is_kept"), [(CLUSTER_IP, False), (EXTERNAL_IP, True)])
+def test_the_periodic_scan_takes_a_cluster_ip_back_from_a_router(node, endpoints, to, is_kept):
+    suspect_a_flush(node, *endpoints)
+
+    assert node.keeps((to, to)) is is_kept
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_the_periodic_scan_waits_for_the_reply_to_a_flow_without_dnat(node, is_answered):
+    def wait(seconds):
+        assert seconds >= 2
+        if is_answered:
+            server.sendto(*server.recvfrom(1))
+        return True
+
+    suspect_a_flush(node, A)
+    node.namespace.ip(f"address add {EXTERNAL_IP[0]} dev lo")
+    tracking = "chain c { type filter hook output priority 0; ct state new accept; }"
+    node.namespace.run(["nft", f"add table ip tracking {{ {tracking}; }}"])
+    server = node.namespace.call(socket.socket, type=socket.SOCK_DGRAM)
+    client = node.namespace.call(socket.socket, type=socket.SOCK_DGRAM)
+    with server, client, mock.patch.object(node.cleaner, "sleep_unless_stopped", wait):
+        server.bind(EXTERNAL_IP)
+        client.sendto(b"?", EXTERNAL_IP)
+        node.namespace.call(node.cleaner.step)
+
+    assert bool(flows(node.namespace, "-p", "udp")) is is_answered
+
+
+def test_a_tcp_service_getting_endpoints_spares_an_exempt_udp_request(node):
+    node.cleaner = UntranslatedCleaner(lambda *_: None)
+    node.put(A, **EXPOSED)
+    node.put(B, protocol="TCP", name="other", ip="10.96.0.2")
+    insert(node, (EXTERNAL_IP, EXTERNAL_IP))
+    node.namespace.call(node.cleaner.step)
+
+    assert flows(node.namespace, "-p", "udp")

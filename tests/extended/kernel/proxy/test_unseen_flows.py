@@ -153,7 +153,7 @@ def put_remote_dns(host):
     ports = [port(53, protocol="UDP", node_port=30053)]
     remote = endpoint("10.64.0.1", "another-node")
     host.api.put(
-        service("dns", "10.97.0.1", type="NodePort", ports=ports),
+        service("dns", "10.97.0.1", type="NodePort", ports=ports, externalIPs=["198.51.100.9"]),
         endpoint_slice("dns", remote, ports=[port(8080, protocol="UDP")]),
     )
 
@@ -165,7 +165,7 @@ def test_an_answered_udp_flow_is_only_deleted_if_its_server_is_on_the_node(host,
     agent = host.agent("--iptables-sync-period=1s", backend=backend).start()
     until(lambda: agent.metric(SCANS, ip_family="IPv4"))  # that of the first sync
     node_port = NODE_IPS["ipv4"], 30053
-    exempt = "10.97.0.1", 53
+    exempt = "198.51.100.9", 53
     add_flows(host.namespace, exempt, exempt, 1)
     add_flows(host.namespace, node_port, node_port, 1)
     host.namespace.run(["nft", "add table ip theirs"])

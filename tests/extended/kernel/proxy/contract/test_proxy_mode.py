@@ -213,7 +213,7 @@ def test_a_stalled_listing_does_not_delay_syncs(node: Node) -> None:
         node.call(lambda: node.syncer.sync(node.store))
         has_synced.set()
 
-        assert [drift for drift in audit if drift is not None] == [[]]
+        assert not node.call(lambda: any(audit))
 
 
 @pytest.mark.parametrize("empty", ["nftables"], indirect=True)
