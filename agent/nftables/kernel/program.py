@@ -3,14 +3,16 @@
 Writes and full listings use the ``nft`` binary. Simpler queries use netlink directly.
 """
 
-import ipaddress
+import socket
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import Future
 
 from agent.addresses import PROTOCOL_NUMBERS, Family
 from agent.linux import nftables_netlink
+from agent.linux.netlink import NetlinkSocket
 from agent.linux.nft.runner import NftRunner
+from agent.linux.nftables_netlink import Element
 from agent.linux.nftables_outline import TableOutline
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import Runner, SubprocessRunner
@@ -57,10 +59,11 @@ class Nft:
         return list_table(self._family, self._runner)
 
     def start_listing(self) -> Future[str]:
-        """Like ``listing``, but in a background thread."""
+        """Like ``listing``, but in a background thread, and without the elements of named sets."""
 
         def listing() -> str:
-            return list_table(self._family, SubprocessRunner(), timeout=_LISTING_TIMEOUT_SECONDS)
+            runner = SubprocessRunner()
+            return list_table(self._family, runner, terse=True, timeout=_LISTING_TIMEOUT_SECONDS)
 
         return run_in_background("nft-listing", listing)
 
@@ -80,6 +83,19 @@ class Nft:
         """Return whether a set or map exists and has this key, which is in nft syntax."""
         return nftables_netlink.has_element(self._family, TABLE, name, encode_key(name, key))
 
+    def differing_keys(self, name: str, elements: Mapping[str, str]) -> list[str]:
+        """Return the keys of those ``elements`` that a set or map lacks, or has in another form."""
+        has_slots = bool(endpoint_maps([name]))
+        wanted = {_encode(key, has_slot=has_slots): key for key in elements}
+        with NetlinkSocket() as channel:
+            found = nftables_netlink.find_elements(channel, self._family, TABLE, name, wanted)
+
+        for element in found:
+            key = wanted[element.key]
+            if _is_same(element, key, elements[key], has_endpoint=has_slots):
+                del wanted[element.key]
+        return list(wanted.values())
+
     def set_size(self, name: str, limit: int) -> int:
         """Count the elements of a set or map, but stop at ``limit``. A missing set has none."""
         return len(nftables_netlink.set_keys(self._family, TABLE, name, limit))
@@ -91,22 +107,44 @@ class Nft:
 
 
 def encode_key(name: str, key: str) -> bytes:
-    """Encode a key like ``10.96.0.1 . tcp . 80`` for the kernel, padding each field to 4 bytes."""
-    fields = key.partition(" comment ")[0].split(" . ")
-    slot = int(fields.pop()).to_bytes(4, sys.byteorder) if endpoint_maps([name]) else b""
+    """Encode a key of the set or map ``name`` for the kernel."""
+    return _encode(key, has_slot=bool(endpoint_maps([name])))
+
+
+def _is_same(element: Element, key: str, value: str, *, has_endpoint: bool) -> bool:
+    """Return whether an element has ``value``, which is empty in a set, and the key's comment."""
+    if has_endpoint:
+        return element.value == _encode(value)
+    comment = key.partition(" comment ")[2].strip('"')
+    return element.comment == comment and (not value or element.verdict == value)
+
+
+def _encode(text: str, *, has_slot: bool = False) -> bytes:
+    """Encode a key or value like ``10.96.0.1 . tcp . 80``, padding each field to 4 bytes."""
+    fields = text.partition(" comment ")[0].split(" . ")
+    slot = int(fields.pop()).to_bytes(4, sys.byteorder) if has_slot else b""
     return b"".join(_encode_field(field).ljust(4, b"\0") for field in fields) + slot
 
 
 def _encode_field(field: str) -> bytes:
     if field in PROTOCOL_NUMBERS:
         return bytes([PROTOCOL_NUMBERS[field]])
-    return int(field).to_bytes(2, "big") if field.isdigit() else ipaddress.ip_address(field).packed
+    if field.isdigit():
+        return int(field).to_bytes(2, "big")
+    return socket.inet_pton(socket.AF_INET6 if ":" in field else socket.AF_INET, field)
 
 
 def list_table(
-    family: Family, runner: Runner, name: str = TABLE, timeout: float | None = None
+    family: Family,
+    runner: Runner,
+    name: str = TABLE,
+    *,
+    terse: bool = False,
+    timeout: float | None = None,
 ) -> str:
     """Return the output of ``nft list table``, or "" if the table doesn't exist.
+
+    ``terse`` leaves out the elements of named sets and maps.
 
     Raises:
         ReadError: nft exited with an error.
@@ -115,4 +153,6 @@ def list_table(
     """
     if not nftables_netlink.has_table(family, name):
         return ""
-    return NftRunner(runner).output("list", "table", family.nft_name, name, timeout=timeout)
+    options = ["--terse"] if terse else []
+    command = (*options, "list", "table", family.nft_name, name)
+    return NftRunner(runner).output(*command, timeout=timeout)

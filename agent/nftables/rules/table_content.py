@@ -303,6 +303,10 @@ class DesiredTable(DesiredRules[ServiceContent]):
         shared = (item[1] for item in self._shared if isinstance(item, tuple) and item[0] == name)
         return next(own, "") or next(shared)
 
+    def filled_sets(self) -> list[str]:
+        """Return the names of the sets and maps whose elements the agent writes."""
+        return sorted(declarations(self.node.family).keys() | +self._map_sizes)
+
     def set_size(self, name: str) -> int:
         """Return the number of elements in a set or map, other than an affinity set."""
         return len(self._node_port_ips()) if name == chains.NODE_PORT_IPS else self._map_sizes[name]

@@ -40,7 +40,7 @@ class NftablesKernel(Protocol):
         """Return the output of ``nft list table``, or "" if the table doesn't exist."""
 
     def start_listing(self) -> Future[str]:
-        """Like ``listing``, but in the background."""
+        """Like ``listing``, but in the background, and without the elements of named sets."""
 
     def has_kube_proxy_table(self) -> bool:
         """Return whether a table written by kube-proxy's nftables mode exists in this family."""
@@ -50,6 +50,9 @@ class NftablesKernel(Protocol):
 
     def has_element(self, name: str, key: str) -> bool:
         """Return whether a set or map exists and has this key, which is in nft syntax."""
+
+    def differing_keys(self, name: str, elements: Mapping[str, str]) -> list[str]:
+        """Return the keys of those ``elements`` that a set or map lacks, or has in another form."""
 
     def set_size(self, name: str, limit: int) -> int:
         """Count the elements of a set or map, but stop at ``limit``. A missing set has none."""

@@ -45,7 +45,7 @@ class NftablesSyncer(FamilySyncer):
         self._kernel = kernel
         self._keeps_marker = keeps_marker
         self._measure = measure
-        self._audit = Audit(kernel, rules)
+        self._audit = Audit(kernel, rules, clock)
         self._is_first_sync = True  # until one succeeds
         self._is_table_unknown = True  # whether the next write must replace the entire content
         self._recreates_table = False  # whether it must delete the table first
@@ -170,7 +170,7 @@ class NftablesSyncer(FamilySyncer):
         return self._audit.audit(len(self.rules.services))
 
     def audit_all(self) -> Iterator[list[Drift] | None]:
-        """Compare the whole table with a listing, which is taken in the background."""
+        """Compare every rule and element."""
         return self._audit.check_all()
 
     def _repair_in_place(self, drift: Sequence[Drift]) -> bool:

@@ -89,6 +89,10 @@ class TableChecks:
         check_contents: The expensive check. The kernel can't list a part of a map, so instead of
             checking a sample each time, the last audit of each round checks everything. It
             works in slices, and yields the drift in each, or None while it waits.
+
+    Attributes:
+        is_round_incomplete: ``check_contents`` sets this if it has put off part of its work, so
+            that audits continue even if no one commits.
     """
 
     def __init__(
@@ -98,6 +102,7 @@ class TableChecks:
         check_flushes: Callable[[], list[Drift]],
         check_contents: Callable[[], Iterable[list[Drift] | None]],
     ) -> None:
+        self.is_round_incomplete = False
         self._commits = commits
         self._check_outline = check_outline
         self._check_flushes = check_flushes
@@ -120,12 +125,13 @@ class TableChecks:
         drift: list[Drift] | None
         drift = self._check_outline() or self._after_foreign_commit(self._check_flushes)
         if not drift and self._progress >= services:
+            self.is_round_incomplete = False
             for drift in self._check_contents():
                 if drift:
                     break
                 yield drift
             self._progress = 0
-            self._audited = None if drift else commits
+            self._audited = None if drift or self.is_round_incomplete else commits
         yield drift
 
     def _after_foreign_commit(self, check: Callable[[], list[Drift]]) -> list[Drift]:

@@ -23,6 +23,7 @@ from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.model import Algorithm
 from agent.proxy.sync.drift import Drift
+from tests.support.clock import Clock
 from tests.support.nftables.nftables_cases import compile_case
 from tests.support.nftables.table_updates import TableUpdates
 from tests.support.objects import endpoint_slice, service
@@ -63,14 +64,13 @@ def test_recorded_cluster_states_have_no_drift(namespace: Namespace) -> None:
     assert different == {}
 
 
-def test_every_element_can_be_looked_up(namespace: Namespace, ruleset: RulesetPoller) -> None:
-    """Polls take an element that they can't find for a flush."""
+def test_every_element_is_found_as_written(namespace: Namespace, ruleset: RulesetPoller) -> None:
 
     def not_found(rules: DesiredTable) -> list[tuple[str, str]]:
         kernel = Nft(rules.node.family, SubprocessRunner(), ruleset)
         kernel.apply(f"flush ruleset\n{rules.full_sync_commands()}")
-        elements = [(name, key) for name, keys in rules.content().elements.items() for key in keys]
-        return [element for element in elements if not kernel.has_element(*element)]
+        sets = rules.content().elements.items()
+        return [(name, key) for name, keys in sets for key in kernel.differing_keys(name, keys)]
 
     tables = map(compile_case, load_cases(golden_file())[::CASE_STRIDE])
 
@@ -87,10 +87,10 @@ def test_no_algorithm_causes_drift(
     assert drift_after(namespace, rules, rules.full_sync_commands()) == []
 
 
-def synced(updates: TableUpdates, ruleset: RulesetPoller) -> NftablesSyncer:
+def synced(updates: TableUpdates, ruleset: RulesetPoller, clock=time.monotonic) -> NftablesSyncer:
     """Write the table in the current network namespace."""
     kernel = Nft(Family.V4, SubprocessRunner(), ruleset)
-    syncer = NftablesSyncer(DesiredTable(updates.rules.node), kernel, time.monotonic)
+    syncer = NftablesSyncer(DesiredTable(updates.rules.node), kernel, clock)
     syncer.sync(updates.store)
     return syncer
 
@@ -128,20 +128,70 @@ def audit(syncer: NftablesSyncer) -> list[Drift]:
     return [drift for found in syncer.audit() for drift in found or ()]
 
 
-def with_web(namespace: Namespace, ruleset: RulesetPoller) -> NftablesSyncer:
+def with_web(namespace: Namespace, ruleset: RulesetPoller, clock=time.monotonic) -> NftablesSyncer:
     updates = TableUpdates()
     updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
-    return namespace.call(synced, updates, ruleset)
+    return namespace.call(synced, updates, ruleset, clock)
 
 
-WEB_ELEMENT = "ip onenth services { 10.96.0.1 . tcp . 80"
-
-
-def test_an_audit_finds_an_edit_that_keeps_the_counts(namespace, ruleset):
+@pytest.mark.parametrize(
+    ("name", "key", "replacement"),
+    [
+        ("services", "10.96.0.1 . tcp . 80", 'comment "default/web" : drop'),
+        ("services", "10.96.0.1 . tcp . 80", 'comment "other" : goto tcp-cluster-1'),
+        ("tcp-endpoints", "10.96.0.1 . 80 . 0", ": 10.64.1.9 . 8080"),
+        ("tcp-endpoints", "10.96.0.1 . 80 . 0", ": 10.64.1.1 . 8081"),
+    ],
+)
+def test_an_audit_finds_an_edited_element_without_a_listing(
+    namespace, ruleset, name, key, replacement
+):
     syncer = with_web(namespace, ruleset)
-    namespace.run(["nft", f"delete element {WEB_ELEMENT} }}; add element {WEB_ELEMENT} : drop }}"])
+    element = f"element ip onenth {name} {{ {key}"
+    namespace.run(["nft", f"delete {element} }}; add {element} {replacement} }}"])
 
-    assert {drift.chain for drift in namespace.call(audit, syncer)} == {"services"}
+    with mock.patch.object(Nft, "start_listing", side_effect=AssertionError):
+        drift = namespace.call(audit, syncer)
+
+    assert drift == [Drift("ip onenth", name, "changed", Key("default", "web"))]
+
+
+def test_a_listing_leaves_out_the_clients_of_session_affinity(namespace, ruleset):
+    kernel = Nft(Family.V4, SubprocessRunner(), ruleset)
+    rules = web(Algorithm.RANDOM, "ClientIP")
+    clients = f"add element ip onenth {max(rules.content().sets)}"
+    namespace.call(kernel.apply, f"{rules.full_sync_commands()}{clients} {{ 198.51.100.7 }}\n")
+
+    listing = namespace.call(kernel.start_listing).result()
+
+    assert "198.51.100.7" not in listing
+    assert find_drift(rules, listing, "onenth") == []
+
+
+def test_a_slow_listing_puts_off_the_next_one_which_follows_even_on_a_quiet_node(
+    namespace, ruleset
+):
+    clock = Clock()
+    syncer = with_web(namespace, ruleset, clock)
+
+    def time_out():
+        clock.now += 20
+        listing = Future[str]()
+        listing.set_exception(ReadError("timed out"))
+        return listing
+
+    def finds_the_edit_after(seconds):
+        clock.now += seconds
+        return bool(namespace.call(audit, syncer))
+
+    namespace.run(["nft", "add table ip other"])
+    with mock.patch.object(Nft, "start_listing", side_effect=time_out):
+        namespace.call(audit, syncer)
+    chain = "ip onenth tcp-cluster-1"
+    handle = re.findall(r"handle (\d+)", namespace.run(["nft", "-a", f"list chain {chain}"]).stdout)
+    namespace.run(["nft", f"replace rule {chain} handle {handle[-1]} drop"])
+
+    assert [finds_the_edit_after(seconds) for seconds in (30, 340, 20)] == [False, False, True]
 
 
 def test_an_audit_takes_no_listing_unless_another_program_has_committed(namespace, ruleset):
@@ -172,7 +222,7 @@ def test_a_listing_from_before_a_change_of_the_node_is_no_drift(namespace, rules
     namespace.call(syncer.sync, updates.store)
     listing.set_result(outdated)
 
-    assert list(slices) == [[]]
+    assert not any(namespace.call(list, slices))
 
 
 def test_a_repair_finds_the_old_addresses_without_nft(namespace, ruleset):
