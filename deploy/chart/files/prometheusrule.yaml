@@ -58,9 +58,16 @@ spec:
             description: The 99th percentile of network programming latency is {{ $value | humanizeDuration }}. Traffic goes to the old endpoints until a change is applied. Check the agent's CPU limit.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthprogrammingslow
         - alert: OnenthRestoreFailing
-          expr: >-
-            increase(kubeproxy_sync_proxy_rules_iptables_restore_failures_total{job="onenth"}[2m]) > 0
-            or increase(kubeproxy_sync_proxy_rules_nftables_sync_failures_total{job="onenth"}[2m]) > 0
+          # increase() needs two samples. If scrapes are too far apart for that, idelta() compares
+          # the last two instead, for as long as the series exists.
+          expr: |-
+            (
+              increase(kubeproxy_sync_proxy_rules_iptables_restore_failures_total{job="onenth"}[2m])
+              or idelta(kubeproxy_sync_proxy_rules_iptables_restore_failures_total{job="onenth"}[5m]) and kubeproxy_sync_proxy_rules_iptables_restore_failures_total
+            ) > 0 or (
+              increase(kubeproxy_sync_proxy_rules_nftables_sync_failures_total{job="onenth"}[2m])
+              or idelta(kubeproxy_sync_proxy_rules_nftables_sync_failures_total{job="onenth"}[5m]) and kubeproxy_sync_proxy_rules_nftables_sync_failures_total
+            ) > 0
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -104,20 +111,26 @@ spec:
           # Unlike rate(), comparing with a minute ago also sees a series' first value. Without a
           # Service's name, each node is judged alone, or stray failures would add up.
           # min_over_time keeps a stray failure from reviving the alert. `for` would too, but it
-          # would also let the alert begin two minutes after the last failure.
+          # would also let the alert begin two minutes after the last failure. A minute without a
+          # scrape counts if the last scrape found several new failures.
           expr: |-
             count by (service_namespace, service_name, service_port, reason) (count_over_time((
               count by (service_namespace, service_name, service_port, reason) (
                 onenth_service_failures_total{job="onenth",service_name!=""} > 0
                 unless onenth_service_failures_total == onenth_service_failures_total offset 1m
+                or idelta(onenth_service_failures_total{job="onenth",service_name!=""}[5m]) > 1
+                and onenth_service_failures_total unless count_over_time(onenth_service_failures_total[59s])
               ) or count by (service_namespace, reason, instance) (
                 onenth_service_failures_total{job="onenth",service_name=""} > 0
                 unless onenth_service_failures_total == onenth_service_failures_total offset 1m
+                or idelta(onenth_service_failures_total{job="onenth",service_name=""}[5m]) > 1
+                and onenth_service_failures_total unless count_over_time(onenth_service_failures_total[59s])
               )
             )[12m:1m]) >= 8)
-            and min_over_time(sum by (service_namespace, service_name, service_port, reason) (increase(
-              onenth_service_failures_total{job="onenth",reason=~"no_endpoints|no_local_endpoints|refused|unanswered"}[2m]
-            ))[150s:30s]) > 0
+            and min_over_time(sum by (service_namespace, service_name, service_port, reason) (
+              increase(onenth_service_failures_total{job="onenth",reason=~"no_endpoints|no_local_endpoints|refused|unanswered"}[2m])
+              or idelta(onenth_service_failures_total{job="onenth",reason=~"no_endpoints|no_local_endpoints|refused|unanswered"}[5m]) and onenth_service_failures_total
+            )[150s:30s]) > 0
           labels: {severity: warning}
           annotations:
             summary: "Connections to {{ if $labels.service_name }}{{ $labels.service_namespace }}/{{ $labels.service_name }} {{ $labels.service_port }}{{ else }}a Service{{ end }} keep failing ({{ $labels.reason }})."
@@ -157,6 +170,7 @@ spec:
         - alert: OnenthAPIServerSilent
           expr: >-
             max_over_time(onenth_source_failure_seconds{job="onenth"}[2m]) > 120
+            or onenth_source_failure_seconds{job="onenth"} > 120
             or onenth_source_last_contact_seconds{job="onenth"} > 600
           for: 5m
           labels: {severity: warning}
@@ -181,7 +195,11 @@ spec:
             description: Load balancers will not send this node any traffic for the affected Services. Find the ports in the agent's log, and stop the process that is using them.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthhealthcheckporttaken
         - alert: OnenthPortTaken
-          expr: increase(onenth_bind_failures_total{job="onenth"}[2m]) > 0
+          expr: |-
+            (
+              increase(onenth_bind_failures_total{job="onenth"}[2m])
+              or idelta(onenth_bind_failures_total{job="onenth"}[5m]) and onenth_bind_failures_total
+            ) > 0
           for: 5m
           labels: {severity: warning}
           annotations:

@@ -3,6 +3,7 @@
 import json
 import subprocess
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -348,7 +349,10 @@ def failing(node: str = "a", reason: str = "refused", *, is_named: bool = True) 
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-@pytest.mark.parametrize(("interval", "period"), [(15, 2), (30, 45), (30, 61), (30, 90), (60, 60)])
+@pytest.mark.parametrize(
+    ("interval", "period"),
+    [(15, 2), (30, 45), (30, 61), (30, 90), (60, 60), (90, 2), (120, 2), (120, 45)],
+)
 def test_a_client_that_keeps_failing_fires_the_alert_without_a_break(
     promtool: str, directory: Path, interval: int, period: int, *, is_named: bool
 ) -> None:
@@ -365,8 +369,11 @@ HARMLESS = {
 }
 
 
-@pytest.mark.parametrize("interval", [15, 30, 60])
-@pytest.mark.parametrize("name", HARMLESS)
+@pytest.mark.parametrize(
+    ("name", "interval"),
+    # To scrapes that are two minutes apart, six minutes can look like eight.
+    [*product(HARMLESS, [15, 30, 60]), *((name, 120) for name in HARMLESS if "six" not in name)],
+)
 def test_short_outages_and_stray_failures_fire_no_alert(
     promtool: str, directory: Path, name: str, interval: int
 ) -> None:
@@ -419,6 +426,29 @@ def test_only_unintended_failures_fire_the_alert(promtool: str, directory: Path)
     reasons = "no_endpoints", "no_local_endpoints", "refused", "unanswered", "recovered", "other"
     series = {failing(reason=reason): "0+10x60" for reason in reasons}
     query_has(promtool, directory, series, 30, (fired(1), 30, 4 * 2))
+
+
+RECENT_FAILURES = [
+    ("OnenthRestoreFailing", f"{SYNC}_iptables_restore_failures_total{{{V4}}}"),
+    ("OnenthRestoreFailing", f"{SYNC}_nftables_sync_failures_total{{{V4}}}"),
+    ("OnenthPortTaken", f'onenth_bind_failures_total{{{NODE}, server="health"}}'),
+]
+
+
+@pytest.mark.parametrize("interval", [30, 90, 120])
+@pytest.mark.parametrize(("alert", "name"), RECENT_FAILURES)
+@pytest.mark.parametrize(("end", "evaluations"), [(1800, 20), (130, 0)], ids=["lasting", "brief"])
+def test_only_lasting_failures_of_the_agent_fire_an_alert_at_any_scrape_interval(
+    promtool, directory, *, alert, name, interval, end, evaluations
+) -> None:
+    series = {name: counter(range(100, end, 5), interval, is_named=False)}
+    minutes = 10 if evaluations else 30
+    query_has(promtool, directory, series, interval, (fired(minutes, alert), 30, evaluations))
+
+
+@pytest.mark.parametrize(("alert", "name"), RECENT_FAILURES)
+def test_an_agents_last_failures_fire_no_alert_once_it_is_gone(promtool, directory, alert, name):
+    query_has(promtool, directory, {name: "0+5x4 stale"}, 30, (fired(30, alert), 30, 0))
 
 
 def test_a_minute_of_slow_syncs_fires_no_alert(promtool: str, directory: Path) -> None:
