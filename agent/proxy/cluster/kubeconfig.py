@@ -11,6 +11,7 @@ https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeco
 
 import contextlib
 import functools
+import json
 import os
 import re
 from collections.abc import Iterable
@@ -125,7 +126,7 @@ def _parse(path: Path) -> _File:
 def _decode(data: bytes) -> Any:
     # Try JSON first, because YAML rejects the surrogate pairs that it may escape an emoji with.
     with contextlib.suppress(ValueError):
-        return msgspec.json.decode(data)
+        return json.loads(data)
     try:
         return next(yaml.load_all(data, _Loader), None)  # client-go ignores further documents
     except yaml.YAMLError as error:

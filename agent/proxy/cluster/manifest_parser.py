@@ -113,12 +113,12 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
 def _documents(data: bytes) -> Iterable[object]:
     """Try JSON first. YAML includes it, but its parser takes thirty times as long."""
     with contextlib.suppress(json.JSONDecodeError, UnicodeDecodeError):
-        return decode_json(lambda raw: list(_json_documents(raw)), data)
+        text = data.decode(json.detect_encoding(data))  # as json.loads does
+        return decode_json(lambda raw: list(_json_documents(raw.decode())), text.encode())
     return (value for value in yaml.load_all(data, _ManifestLoader) if value is not None)
 
 
-def _json_documents(data: bytes) -> Iterator[object]:
-    text = data.decode("utf-8-sig")
+def _json_documents(text: str) -> Iterator[object]:
     decoder = json.JSONDecoder(object_pairs_hook=_json_object)
     position = 0
     while position < len(text):

@@ -48,8 +48,6 @@ def typing_hint(data: bytes) -> str:
         return " (the file has control characters or another encoding; save it as UTF-8 text)"
     text = reader.buffer.removeprefix("\ufeff")
     if text.lstrip().startswith(("{", "[")):
-        if reader.encoding != "utf-8" and re.search(r"\}\s*\{", text):
-            return " (UTF-16 is read as YAML, which allows one JSON object; save the file as UTF-8)"
         text = text.expandtabs()  # JSON may be indented with tabs
     for number, line in enumerate(text.split("\n"), start=1):
         for pattern, mistake in _TYPING_MISTAKES.items():

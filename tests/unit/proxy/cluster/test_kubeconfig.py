@@ -41,8 +41,9 @@ def test_an_encoding_that_yaml_cannot_tell_is_named(tmp_path: Path, encoding: st
         read_files([path])
 
 
-def test_json_may_escape_an_emoji(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_json_may_escape_an_emoji(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "kubeconfig"
-    path.write_text(json.dumps({"current-context": "prod \N{ROCKET}"}), "utf-8")
+    path.write_text(json.dumps({"current-context": "prod \N{ROCKET}"}), encoding)
 
     assert read_files([path]).current_context == "prod \N{ROCKET}"

@@ -146,7 +146,6 @@ def test_aliases_in_unused_fields_are_not_expanded() -> None:
         (b"a: 1\nb: [1\n---\n", "line 3: "),
         (b"a: 1\nb: !python/object:os.system x\n", "line 2: "),
         (b"a: 1\nb: \xff\n", "save it as UTF-8"),
-        ('{"a": 1}\n{"a": 2}\n'.encode("utf-16"), "save the file as UTF-8"),
         (b"a: 1\nb: \x00\n", "control characters"),
         (b"a: 1\n? [1]\n: 2\n", "line 2: "),
         (b'{"a": 1,\n"b": 2,\n"c" 3}\n', "line 3: "),
@@ -161,7 +160,6 @@ def test_aliases_in_unused_fields_are_not_expanded() -> None:
             "flow",
             "tag",
             "utf8",
-            "utf16-stream",
             "nul",
             "key",
             "json",
@@ -296,7 +294,16 @@ def test_an_error_in_json_is_not_blamed_on_its_tabs() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
-@pytest.mark.parametrize("text", ["kind: Service", '{"kind": "Service"}'])
-def test_an_encoding_that_yaml_cannot_tell_is_named(text: str, encoding: str) -> None:
+def test_an_encoding_that_yaml_cannot_tell_is_named(encoding: str) -> None:
     with pytest.raises(ManifestError, match="another encoding; save it as UTF-8"):
-        parse(text.encode(encoding))
+        parse("kind: Service".encode(encoding))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_json_as_powershell_saves_it_gives_the_same_objects(encoding: str) -> None:
+    """``>>`` appends a second document, and YAML would reject both that and the escaped emoji."""
+    first, second = service("a", "10.96.0.1"), service("b", "10.96.0.2")
+    first["metadata"]["annotations"] = {"owner": "\N{ROCKET}"}
+    text = "".join(f"{json.dumps(each, indent=4)}\n" for each in (first, second))
+
+    assert parse(text.replace("\n", "\r\n").encode(encoding)) == parse(text)
