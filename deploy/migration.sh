@@ -54,7 +54,10 @@ close_unused() {
     ips=$(awk '{ for (i = 2; i <= NF; i++) print $i }' <<<"$services" | sort -u | paste -sd , -)
     values+=(--set-literal "settings.ONENTH_ALLOWED_EXTERNAL_IPS=${ips:-none}")
   fi
-  if grep -qE '(^|[{,])(mode:(ipvs|nftables)|localhostNodePorts:false)' <<<"$config"; then
+  if _has_unserved_loopback_cidr "$config"; then
+    localhost='closed, although kube-proxy 1.38 serves the loopback CIDR in nodePortAddresses.'
+    localhost+=" If they're in use, add localhost to that list."
+  elif grep -qE '(^|[{,])(mode:(ipvs|nftables)|localhostNodePorts:false)' <<<"$config"; then
     localhost='as configured'
   elif localhost=$(_is_localhost_used "$config"); then
     values+=(--set "settings.ONENTH_IPTABLES_LOCALHOST_NODEPORTS=$localhost")
@@ -155,6 +158,14 @@ _services() {
     "go-template={{range .items}}{{if .spec.clusterIP}}{{if ne .spec.clusterIP \"None\"}}$1{{end}}{{end}}{{end}}"
 }
 
+# Usage: _has_unserved_loopback_cidr CONFIG, without spaces or quotes. Succeeds if it depends on
+# kube-proxy's version whether that configuration opens node ports on 127.0.0.1.
+_has_unserved_loopback_cidr() {
+  grep -qE '(^|[{,])mode:nftables' <<<"$1" \
+    && grep -qE '(^-|[[,])127(\.[0-9]+){3}/' <<<"$1" \
+    && ! grep -qE 'KubeProxyNFTablesLocalhostNodePorts:|(^-|[[,])localhost($|[],#])' <<<"$1"
+}
+
 # Usage: _is_localhost_used CONFIG, without spaces or quotes. Prints whether any node has accepted a
 # packet for a node port on 127.0.0.1 since it booted. Fails if that can't be told.
 _is_localhost_used() {
@@ -237,12 +248,11 @@ _stricter_services() {
       n = words($5, list)
       for (i = 1; i <= n; i++) {
         split(list[i], ingress, "=")
-        if (!is_restricted(ip = ingress[1])) continue
+        if (!is_restricted(ip = ingress[1]) || has($7, ip)) continue
         if (has($6, ip)) report("the ranges also apply to its external IP " ip)
         if (ingress[2] != "VIP") continue
         if (is_annotation) report("the load-balancer-source-ranges annotation applies")
         if (!count[family(ip)]) report("it has no " family(ip) " range, which denies all " family(ip) " clients")
-        if (has($7, ip)) report("the ranges also apply to its cluster IP " ip)
         if (has(node_ips, ip)) report("the ranges also apply to the node IP " ip)
         if (count[family(ip)] * ports > limit || count[family(ip)] > family_limit || total > limit)
           report("it has too many ranges (docs/limits.md)")

@@ -14,7 +14,7 @@ import yaml
 
 from agent.proxy.cluster.yaml_mistakes import UniqueKeyLoader, typing_hint
 from agent.proxy.config.click_options import SETTINGS, suggestion
-from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
+from agent.proxy.config.kube_proxy_flags import GATES, IPVS_FLAGS
 from agent.proxy.config.settings import IPVS
 
 #: The (apiVersion, kind) of each supported format.
@@ -39,7 +39,7 @@ _EMPTY_IS_A_VALUE = ("allowedExternalIPs",)
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
 #: The keys that onenth reads. Each takes a scalar or a list.
 _KNOWN_KEYS = {
-    *(*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY),
+    *(*SETTINGS, *IPVS_FLAGS, *GATES),
     *(f"nftables.{name}" for name in _PER_MODE_SETTINGS),
 }
 
@@ -76,7 +76,7 @@ class FileContent(NamedTuple):
     Attributes:
         values: Maps dotted keys to unparsed strings, as in ``{"iptables.syncPeriod": "30s"}``. It
             only has known keys: onenth's settings and, for a KubeProxyConfiguration, the ``ipvs.*``
-            keys and the feature gate that onenth can translate.
+            keys and the feature gates that onenth can translate.
         ignored: A message for each part of the file that has no effect.
         is_kube_proxy: Whether the file is a KubeProxyConfiguration.
     """

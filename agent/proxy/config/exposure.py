@@ -10,15 +10,15 @@ Both are modified in place.
 """
 
 import os
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import click
 
 from agent.addresses import WILDCARDS, Family, is_loopback, parse_cidr
 from agent.proxy.config.click_options import SETTINGS, Source
 from agent.proxy.config.config_file import FileContent
-from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
+from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE, GATES, LOCALHOST_GATE
 from agent.proxy.config.settings import IPVS, NONE
 from agent.proxy.state.node import (
     ALL,
@@ -34,36 +34,54 @@ _LOCALHOST = "iptables.localhostNodePorts"
 _ADDRESSES = "nodePortAddresses"
 
 
+class Gate(NamedTuple):
+    """The value that one of kube-proxy's feature gates was given, and where."""
+
+    is_on: bool
+    source: Source
+
+
+def read_gates(flags: Sequence[str], file: FileContent) -> tuple[dict[str, Gate], list[str]]:
+    """Return the feature gates that are set, and a message for each one that has no effect.
+
+    ``flags`` holds the values of ``--feature-gates``, which override the file.
+    """
+    texts: dict[str, tuple[str, Source]] = {
+        name: (file.values[key], "file") for key, name in GATES.items() if key in file.values
+    }
+    ignored = []
+    for entry in filter(None, ",".join(flags).split(",")):
+        name, _, value = entry.partition("=")
+        if name.strip() in GATES.values():
+            texts[name.strip()] = value, "flag"
+        else:
+            ignored.append(f"--feature-gates={entry}: not supported by onenth")
+
+    gates = {}
+    for name, (text, source) in texts.items():
+        try:
+            gates[name] = Gate(click.BOOL(text), source)
+        except click.BadParameter as error:
+            raise click.BadParameter(error.message, param_hint=f"feature gate {name}") from error
+    return gates, ignored
+
+
 def apply_external_ip_defaults(
-    gate_flags: Sequence[str], file: FileContent, values: dict[str, Any], sources: dict[str, Source]
+    gates: Mapping[str, Gate], file: FileContent, values: dict[str, Any], sources: dict[str, Source]
 ) -> list[str]:
     """Apply kube-proxy's feature gate for external IPs, which is on in a file that omits it.
 
     If the gate is on, ``allowedExternalIPs`` defaults to ``all``. If it is off, no IP is allowed,
-    whatever that setting says. ``gate_flags`` holds the values of ``--feature-gates``, which
-    override the file. Returns a message for each value that has no effect.
+    whatever that setting says. Returns a message for each value that has no effect.
     """
     # click treats an empty variable as unset, which must not bring back a default of ``all``.
     if sources[_EXTERNAL_IPS] == "default" and SETTINGS[_EXTERNAL_IPS].envvar[0] in os.environ:
         sources[_EXTERNAL_IPS] = "env"
+    if EXTERNAL_IPS_GATE not in gates and not file.is_kube_proxy:
+        return []
 
-    text = file.values.get(EXTERNAL_IPS_GATE_KEY, "true") if file.is_kube_proxy else None
-    source: Source = "file"
+    is_allowed, source = gates.get(EXTERNAL_IPS_GATE, Gate(is_on=True, source="file"))
     ignored = []
-    for entry in filter(None, ",".join(gate_flags).split(",")):
-        name, _, value = entry.partition("=")
-        if name.strip() == EXTERNAL_IPS_GATE:
-            text, source = value, "flag"
-        else:
-            ignored.append(f"--feature-gates={entry}: not supported by onenth")
-    if text is None:
-        return ignored
-
-    try:
-        is_allowed = click.BOOL(text)
-    except click.BadParameter as error:
-        hint = f"feature gate {EXTERNAL_IPS_GATE}"
-        raise click.BadParameter(error.message, param_hint=hint) from error
     if not is_allowed and values[_EXTERNAL_IPS] != (NONE,):
         ignored.append(f"{_EXTERNAL_IPS}: overridden by feature gate {EXTERNAL_IPS_GATE}=false")
     if not is_allowed or sources[_EXTERNAL_IPS] == "default":
@@ -94,20 +112,30 @@ def open_unlisted_families(
 
 
 def apply_localhost_default(
-    file: FileContent, values: dict[str, Any], sources: dict[str, Source], *, is_ipvs: bool
+    gates: Mapping[str, Gate],
+    file: FileContent,
+    values: dict[str, Any],
+    sources: dict[str, Source],
+    *,
+    is_ipvs: bool,
 ) -> list[str]:
     """Turn on node ports on 127.0.0.1 if other settings ask for them, unless they are forbidden.
 
     ``is_ipvs`` says whether the mode in ``values`` is a replacement for ipvs mode. Returns a
     message for each value that has no effect.
     """
-    if _has_idle_loopback_cidr(file, values, sources):
+    is_nftables = file.values.get("mode") == "nftables"
+    gate = gates.get(LOCALHOST_GATE)
+    is_served = is_nftables and gate is not None and gate.is_on
+    if _has_idle_loopback_cidr(file, values, sources) and not is_served:
         values[_LOCALHOST], sources[_LOCALHOST] = False, "default"
-        note = (
-            f"{_ADDRESSES}: kube-proxy doesn't serve a loopback CIDR in {file.values['mode']} mode;"
-            f" to serve node ports on 127.0.0.1, add {LOCALHOST}"
+        # The file doesn't tell which version reads it, and so whether the gate defaults to on.
+        reason = (
+            "kube-proxy 1.38 serves a loopback CIDR in nftables mode, but older versions don't"
+            if is_nftables and gate is None
+            else f"kube-proxy doesn't serve a loopback CIDR in {file.values['mode']} mode"
         )
-        return [note]
+        return [f"{_ADDRESSES}: {reason}; to serve node ports on 127.0.0.1, add {LOCALHOST}"]
     if sources[_LOCALHOST] != "default":
         return []
 
@@ -125,9 +153,9 @@ def apply_localhost_default(
 def _has_idle_loopback_cidr(
     file: FileContent, values: dict[str, Any], sources: dict[str, Source]
 ) -> bool:
-    """Return whether only a CIDR that kube-proxy ignores in the file's mode asks for 127.0.0.1.
+    """Return whether only a CIDR asks for 127.0.0.1, in a mode where kube-proxy may ignore it.
 
-    It ignores the file's ``iptables.localhostNodePorts`` in those modes too.
+    It always ignores the file's ``iptables.localhostNodePorts`` in those modes.
     """
     return (
         file.is_kube_proxy

@@ -42,10 +42,12 @@ IGNORED_FLAGS = (
 
 #: As in kube-proxy, the flag can be repeated, and each value is a list such as ``A=true,B=false``.
 FEATURE_GATES_FLAG = click.Option(["--feature-gates"], multiple=True, hidden=True)
-#: The only feature gate that has an effect, and its KubeProxyConfiguration key. Turning it off
-#: protects a cluster against CVE-2020-8554 (KEP-5707).
+#: Turning this gate off protects a cluster against CVE-2020-8554 (KEP-5707).
 EXTERNAL_IPS_GATE = "AllowServiceExternalIPs"
-EXTERNAL_IPS_GATE_KEY = f"featureGates.{EXTERNAL_IPS_GATE}"
+#: With this gate, kube-proxy's nftables mode serves a loopback CIDR. It is on by default from 1.38.
+LOCALHOST_GATE = "KubeProxyNFTablesLocalhostNodePorts"
+#: The feature gates that have an effect, by their KubeProxyConfiguration keys.
+GATES = {f"featureGates.{name}": name for name in (EXTERNAL_IPS_GATE, LOCALHOST_GATE)}
 
 #: Flags that only apply with ``--proxy-mode=ipvs``, indexed by their KubeProxyConfiguration keys.
 IPVS_FLAGS = {

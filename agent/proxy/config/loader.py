@@ -41,6 +41,7 @@ from agent.proxy.config.exposure import (
     apply_external_ip_defaults,
     apply_localhost_default,
     open_unlisted_families,
+    read_gates,
 )
 from agent.proxy.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
 from agent.proxy.config.settings import IPVS, MODE_ALGORITHMS, Config
@@ -221,7 +222,8 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
 
     file: FileContent = context.meta[_FILE_CONTENT_KEY]
     file_values = file.values
-    gate_notes = apply_external_ip_defaults(context.params["feature_gates"], file, values, sources)
+    gates, gate_notes = read_gates(context.params["feature_gates"], file)
+    gate_notes += apply_external_ip_defaults(gates, file, values, sources)
     ignored = [
         *file.ignored,
         *_overridden_file_values(context, file_values, sources),
@@ -252,7 +254,7 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         ignored += [f"{value}: only used in ipvs mode" for value in ipvs_values.values()]
 
     open_unlisted_families(file, values, sources)
-    ignored += apply_localhost_default(file, values, sources, is_ipvs=is_ipvs)
+    ignored += apply_localhost_default(gates, file, values, sources, is_ipvs=is_ipvs)
 
     has_fallback = is_ipvs and ipvs_replacement != FALLBACK_MODE
     _check_conflicts(values)

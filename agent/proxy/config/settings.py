@@ -134,7 +134,8 @@ class IPTables:
         "Serve node ports on 127.0.0.1 (never on ::1), if `nodePortAddresses` includes it. This "
         "turns on the `route_localnet` sysctl. Defaults to `true` if `nodePortAddresses` lists "
         "`localhost` or a loopback CIDR, and with a KubeProxyConfiguration for iptables mode. In "
-        "one for another mode, only `localhost` counts.",
+        "one for another mode, only `localhost` counts, or a CIDR if the file turns on the feature "
+        "gate `KubeProxyNFTablesLocalhostNodePorts`.",
         "false",
     )
     sync_period: float = setting(

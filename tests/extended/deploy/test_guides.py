@@ -510,6 +510,24 @@ def test_closing_follows_kube_proxys_configuration(
     assert chart_settings(shop).keys() == expected
 
 
+@pytest.mark.parametrize(
+    ("addresses", "warns"),
+    [("0.0.0.0/0, 127.0.0.1/32", True), ("127.0.0.1/32, localhost", False), ("primary", False)],
+)
+def test_closing_says_if_only_a_newer_kube_proxy_serves_localhost(
+    shop: Reader, addresses: str, *, warns: bool
+) -> None:
+    add_kube_proxy(shop.nodes)
+    config = kubeadm.kube_proxy_files("mode: nftables")["config.conf"]
+    listed = yaml.safe_dump(yaml.safe_load(f"nodePortAddresses: [{addresses}]"))
+    files = {"config.conf": config.replace("nodePortAddresses: null\n", listed)}
+    shop.nodes.send("PATCH", f"{CONFIG_MAPS}/{KUBE_PROXY}", {"data": files})
+    shop.follow(Section.INSTALL)
+    (command,) = shop.commands(Section.CLOSE_DEFAULTS)
+
+    assert ("kube-proxy 1.38 serves" in shop.run(command)[1]) is warns
+
+
 def test_closing_allows_no_external_ip_that_kube_proxys_feature_gate_denies(shop: Reader) -> None:
     add_kube_proxy(shop.nodes)
     config = kubeadm.kube_proxy_files("mode: nftables")["config.conf"]
@@ -541,11 +559,11 @@ def test_migrate_first_names_the_services_whose_source_ranges_get_stricter(
         "external": ranges | {"externalIPs": [vip["ip"]], "ingress": [vip | {"ipMode": "Proxy"}]},
         "requested": ranges | {"externalIPs": ["192.0.2.8"], "loadBalancerIP": "192.0.2.8"},
         "node-ip": ranges | {"ingress": [{"ip": "192.0.2.1"}]},
-        "cluster-ip": ranges | {"clusterIP": "10.96.0.77", "ingress": [{"ip": "10.96.0.77"}]},
         "many": {"loadBalancerSourceRanges": many, "ports": ports},
     }
     same: dict[str, Object] = {
         "field": ranges | {"metadata": {"annotations": legacy}, "externalIPs": ["192.0.2.70"]},
+        "cluster-ip": ranges | {"clusterIP": "10.96.0.77", "ingress": [{"ip": "10.96.0.77"}]},
         "just-enough": {"loadBalancerSourceRanges": many[:-1], "ports": ports},
         "azure": {"metadata": {"annotations": legacy | {tags: "AzureCloud"}}},
         "hostname": {"metadata": {"annotations": legacy}, "ingress": [{"hostname": "lb.example"}]},

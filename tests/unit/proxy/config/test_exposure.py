@@ -208,3 +208,29 @@ def test_metrics_that_pods_can_read_name_services_only_on_request(flags, are_nam
 )
 def test_only_a_kube_proxy_file_leaves_an_unlisted_family_open(load_with, fields, flags, addresses):
     assert load_with(fields, flags).config.node_port_addresses == addresses
+
+
+@pytest.mark.parametrize(
+    ("mode", "gate", "is_served"),
+    [("nftables", "true", True), ("nftables", "false", False), ("ipvs", "true", False)],
+)
+def test_the_localhost_gate_makes_a_loopback_cidr_count_in_nftables_mode(
+    load_with: Loader, mode: str, gate: str, *, is_served: bool
+) -> None:
+    gates = f"featureGates: {{KubeProxyNFTablesLocalhostNodePorts: {gate}}}"
+    loaded = load_with(f"{KUBE_PROXY}, {LOOPBACK}, mode: {mode}, {gates}")
+
+    assert loaded.config.iptables.localhost_node_ports is is_served
+
+
+def test_the_localhost_gate_opens_nothing_without_a_loopback_cidr(load_with: Loader) -> None:
+    gates = "featureGates: {KubeProxyNFTablesLocalhostNodePorts: true}"
+    loaded = load_with(f"{KUBE_PROXY}, nodePortAddresses: [0.0.0.0/0], mode: nftables, {gates}")
+
+    assert (loaded.config.iptables.localhost_node_ports, loaded.ignored) == (False, [])
+
+
+def test_without_the_localhost_gate_the_note_names_the_version_that_differs(load_with) -> None:
+    (note,) = load_with(f"{KUBE_PROXY}, {LOOPBACK}, mode: nftables").ignored
+
+    assert "kube-proxy 1.38 serves a loopback CIDR" in note
