@@ -1,5 +1,6 @@
-# Overlay for kind (docs/get-started.md), assuming the default cluster name and pod CIDRs. If
-# your cluster has another name, change the host in ONENTH_API_SERVER to <name>-control-plane.
+# Overlay for a kind cluster named "kind" with the default pod CIDRs (docs/get-started.md). For
+# another name, change the host in ONENTH_API_SERVER to <name>-control-plane. If "make kind" created
+# the cluster, apply your changes by running it again: it replaces that host itself.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
