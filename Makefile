@@ -30,7 +30,10 @@ BIN := .venv/bin
 # cores busy.
 PARALLEL := -n 5 --dist worksteal
 PYTEST := $(BIN)/python -m pytest $(PARALLEL)
-export PATH := $(CURDIR)/.tools/bin:$(PATH)
+# The tests use the Kubernetes release in .kubernetes-version, unless KUBERNETES_VERSION names
+# another. KUBERNETES_BIN is a directory whose binaries take the place of conda-forge's.
+export KUBERNETES_VERSION KUBERNETES_BIN
+export PATH := $(KUBERNETES_BIN:%=%:)$(CURDIR)/.tools/bin:$(PATH)
 # Allow bytecode caching, or every agent that a test or benchmark starts would recompile its
 # modules.
 export PYTHONDONTWRITEBYTECODE =

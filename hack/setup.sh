@@ -14,13 +14,10 @@ trap 'rm -rf "$scratch"' EXIT
 
 # conda-forge packages. tests/support/programs.py lists which of their binaries the tests use.
 linters=(actionlint shellcheck)
-test_programs=(
-  coredns
-  kubernetes-client=1.34
-  kubernetes-helm
-  kubernetes-node=1.34
-  kubernetes-server=1.34
-)
+test_programs=(coredns kubernetes-helm)
+if [ -z "${KUBERNETES_BIN:-}" ]; then # conda-forge can be a few releases behind
+  test_programs+=(kubernetes-{client,node,server}"<=${KUBERNETES_VERSION:-$(<.kubernetes-version)}")
+fi
 # Debian packages that the tests run alongside the agent.
 neighbors=(containernetworking-plugins firewalld iptables-persistent netfilter-persistent procps ufw)
 
@@ -121,7 +118,7 @@ install_optional_packages() {
 install_conda_packages() { # install_conda_packages PACKAGE...
   local missing=() package
   for package in "$@"; do
-    compgen -G "$tools/conda-meta/${package/=/-}*.json" >/dev/null || missing+=("$package")
+    grep -qxF "$package" "$tools/requested" 2>/dev/null || missing+=("$package")
   done
   if [ "${#missing[@]}" -eq 0 ] || ! has micromamba; then
     return
@@ -131,8 +128,11 @@ install_conda_packages() { # install_conda_packages PACKAGE...
   # unless conda-meta/history marks it as a conda environment.
   mkdir -p "$tools/conda-meta"
   touch "$tools/conda-meta/history"
-  quietly micromamba install --yes --prefix "$tools" --override-channels --channel conda-forge \
-    "$@" || echo "checks that need ${missing[*]} will be skipped" >&2
+  if quietly micromamba install --yes --prefix "$tools" --override-channels --channel conda-forge "$@"; then
+    printf '%s\n' "${missing[@]}" >>"$tools/requested"
+  else
+    echo "checks that need ${missing[*]} will be skipped" >&2
+  fi
 }
 
 download() ( # download PACKAGE
@@ -210,6 +210,17 @@ unpack_etcd() {
   else
     echo "tests that need etcd will be skipped" >&2
   fi
+}
+
+# Each Kubernetes release needs a recent kind, which only Debian's testing suite packages.
+unpack_kind() {
+  if [ -x "$tools/bin/kind" ] || has kind || ! has apt-get; then
+    return
+  fi
+  echo "installing kind in .tools"
+  quietly download_from_debian testing kind || exit 3
+  dpkg-deb --extract "$scratch"/kind_*.deb "$scratch"
+  install -D --target-directory "$tools/bin" "$scratch/usr/bin/kind"
 }
 
 # Also downloads the dependencies that this machine is missing. Each package is resolved on its
@@ -361,10 +372,12 @@ case "$purpose" in
   e2e)
     install_for_all_tests
     install_docker
+    unpack_kind
     ;;
   failover-report)
     install_for_all_tests
     install_docker
+    unpack_kind
     install_conda_packages k6=1
     ;;
   fuzz)

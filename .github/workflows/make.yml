@@ -46,17 +46,25 @@ jobs:
       - name: Download Kubernetes' e2e tests
         if: startsWith(inputs.target, 'conformance')
         working-directory: ${{ runner.temp }}
-        env:
-          URL: https://dl.k8s.io/v1.36.0/kubernetes-test-linux-amd64.tar.gz
         run: |
+          URL="https://dl.k8s.io/v$(<"$GITHUB_WORKSPACE/.kubernetes-version")/kubernetes-test-linux-amd64.tar.gz"
           curl --fail --location --output tests.tar.gz "$URL"
           echo "$(curl --fail --location "$URL.sha256")  tests.tar.gz" | sha256sum --check
           sudo tar --extract --file tests.tar.gz --directory /usr/local/bin --strip-components 3 \
             kubernetes/test/bin/{e2e.test,ginkgo}
+      - name: Download the Kubernetes binaries
+        if: startsWith(inputs.target, 'test-all')
+        working-directory: ${{ runner.temp }}
+        run: |
+          URL="https://dl.k8s.io/v$(<"$GITHUB_WORKSPACE/.kubernetes-version")/kubernetes-server-linux-amd64.tar.gz"
+          curl --fail --location --output server.tar.gz "$URL"
+          echo "$(curl --fail --location "$URL.sha256")  server.tar.gz" | sha256sum --check
+          tar --extract --file server.tar.gz kubernetes/server/bin
       - name: make
         env:
           TARGET: ${{ inputs.target }}
+          KUBERNETES_BIN: ${{ startsWith(inputs.target, 'test-all') && format('{0}/kubernetes/server/bin', runner.temp) || '' }}
         run: |
           read -ra arguments <<<"$TARGET"
           # Without MINIKUBE_FORCE, minikube's Docker driver refuses to run as root.
-          sudo --preserve-env=CI env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"
+          sudo --preserve-env=CI,KUBERNETES_BIN env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"

@@ -8,7 +8,6 @@ from pathlib import Path
 from e2e.framework.docker import Docker
 from e2e.framework.shell import run
 from e2e.providers.kind import node_image
-from e2e.providers.node_image.build import install_kind
 from tests.support import programs
 from tests.support.paths import ROOT
 
@@ -52,8 +51,7 @@ class Terminal:
 @contextlib.contextmanager
 def open_terminal(docker: Docker, directory: Path) -> Iterator[Terminal]:
     """Provide a terminal, and delete its cluster after the ``with`` block."""
-    if programs.find("kind") is None:
-        install_kind(docker)
+    programs.require("kind")
     terminal = Terminal(docker, directory)
     try:
         yield terminal

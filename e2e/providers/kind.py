@@ -14,12 +14,10 @@ from e2e.framework.docker import IMAGE, NEXT, PID_FILE, Docker
 from e2e.framework.kubectl import SYSTEM, Object, is_ready
 from e2e.framework.manifests import agent_objects, containers, pod_spec
 from e2e.framework.shell import run, wait_for
-from e2e.providers.node_image.build import build_node_image, install_kind
+from e2e.providers.node_image.build import build_node_image
 from tests.support import programs
 
-PUBLISHED_IMAGE = (
-    "kindest/node:v1.34.3@sha256:08497ee19eace7b4b5348db5c6a1591d7752b164530a36f855cb0f2bdcbadd48"
-)
+PUBLISHED_IMAGE = f"kindest/node:v{programs.KUBERNETES_VERSION}"
 _CONFIG_DIRECTORY = "/etc/onenth"
 #: Keeps the control plane stable when a test stops the API server. Leader election is off, or the
 #: controller manager and scheduler would lose their leases and exit. The node monitor grace period
@@ -102,8 +100,6 @@ class KindCluster(Cluster):
         daemonset["spec"]["template"]["metadata"]["labels"].update(pod_labels or {})
         _mount_config_directory(objects)
         super().__init__(directory / "kubeconfig", objects, IMAGE)
-        if programs.find("kind") is None:
-            install_kind(docker)
         self.node_image = node_image(docker)
 
     def create(self) -> None:
@@ -248,12 +244,12 @@ class KindCluster(Cluster):
 def node_image(docker: Docker) -> str:
     """Return the name of the node image, pulling or building the image if necessary.
 
-    ``$ONENTH_KIND_IMAGE`` takes precedence. The default is kind's published image or, if that can't
-    be pulled, one built from Debian and conda-forge packages.
+    ``$ONENTH_KIND_IMAGE`` takes precedence. The default is kind's published image. If that can't be
+    pulled, or ``$KUBERNETES_BIN`` is set, one is built from packages and the Kubernetes binaries.
     """
     if image := os.environ.get("ONENTH_KIND_IMAGE"):
         return image
-    if docker.pull(PUBLISHED_IMAGE):
+    if not programs.SUPPLIED_KUBERNETES and docker.pull(PUBLISHED_IMAGE):
         return PUBLISHED_IMAGE
     return build_node_image(docker)
 

@@ -12,6 +12,12 @@ import pytest
 from tests.support.paths import ROOT
 
 TOOLS = ROOT / ".tools/bin"
+#: The Kubernetes release to test with, where it can be downloaded.
+KUBERNETES_VERSION = (
+    os.environ.get("KUBERNETES_VERSION") or (ROOT / ".kubernetes-version").read_text().strip()
+)
+#: A directory with Kubernetes binaries to test with instead, or "".
+SUPPLIED_KUBERNETES = os.environ.get("KUBERNETES_BIN", "")
 #: If this environment variable is set, a missing program fails the test instead of skipping it.
 REQUIRE_PROGRAMS = "REQUIRE_PROGRAMS"
 
@@ -24,6 +30,7 @@ FROM_DEBIAN = {
     "haproxy",
     "ipset",
     "ipvsadm",
+    "kind",
     "nft",
     "nft-newest",
     "prometheus",
@@ -46,8 +53,9 @@ FROM_CONDA_FORGE = {
 
 
 def search_path() -> str:
-    """Return ``PATH`` with ``.tools/bin`` prepended and the ``sbin`` directories appended."""
-    return os.pathsep.join((str(TOOLS), *os.get_exec_path(), "/usr/sbin", "/sbin"))
+    """Return ``PATH`` after ``$KUBERNETES_BIN`` and ``.tools/bin``, and before the sbin ones."""
+    directories = (SUPPLIED_KUBERNETES, str(TOOLS), *os.get_exec_path(), "/usr/sbin", "/sbin")
+    return os.pathsep.join(filter(None, directories))
 
 
 def find(name: str) -> str | None:

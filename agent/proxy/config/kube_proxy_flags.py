@@ -1,6 +1,6 @@
 """kube-proxy flags that don't correspond to an onenth setting.
 
-Declaring them lets onenth accept any kube-proxy 1.34 command line, as well as older flags that
+Declaring them lets onenth accept any kube-proxy 1.37 command line, as well as older flags that
 distributions still pass. A test checks them against ``kube-proxy --help``.
 """
 

@@ -2,8 +2,8 @@
 
 Most of a node's UDP flows are DNS queries, so a scan only reads those that its changes can affect.
 
-kube-proxy 1.36 keeps the flows to a Service that has no endpoints or was deleted, and matches a
-node port's flows by their port alone, whereas we also require one of the node's addresses.
+kube-proxy 1.37 keeps the flows to a Service that was deleted, and matches a node port's flows by
+their port alone, whereas we also require one of the node's addresses.
 """
 
 import ipaddress

@@ -1,5 +1,5 @@
 # A kind node image built from packages, for machines that can't pull kindest/node. Build it with
-# build.py, which supplies images.tar and the onenth-e2e/programs image (binaries from conda-forge).
+# build.py, which supplies images.tar and the onenth-e2e/programs image (the Kubernetes binaries).
 
 FROM debian:trixie-slim AS netfilter
 RUN apt-get update \
@@ -8,7 +8,7 @@ RUN apt-get update \
 # Only the binaries are needed. Installing the packages would add services and their dependencies.
 FROM netfilter AS unpacked
 WORKDIR /unpacked
-RUN apt-get download catatonit etcd-server kind \
+RUN apt-get download catatonit etcd-server \
  && for package in *.deb; do dpkg-deb --extract "$package" .; done
 
 

@@ -1,4 +1,4 @@
-"""Install kind and build its node image from Debian and conda-forge packages.
+"""Build kind's node image from Debian's packages and the Kubernetes binaries under test.
 
 This lets the e2e tests run on machines that can't reach a container registry.
 """
@@ -13,7 +13,7 @@ from e2e.framework.docker import BASE, Docker
 from tests.support import programs
 
 _DIRECTORY = Path(__file__).parent
-#: Each name is both a binary from conda-forge and the Dockerfile stage that packages it.
+#: Each name is both a binary and the Dockerfile stage that packages it.
 _COMPONENTS = (
     "coredns",
     "kube-apiserver",
@@ -40,21 +40,6 @@ def build_node_image(docker: Docker) -> str:
         docker.save(context / "images.tar", *(f"onenth-e2e/{stage}" for stage in _STAGES))
         docker.build(context, image, "--target", "node")
     return image
-
-
-def install_kind(docker: Docker) -> None:
-    """Extract the kind binary from Debian 13's package into ``.tools``.
-
-    Neither Debian 12 nor conda-forge packages kind.
-    """
-    image = "onenth-e2e/unpacked"
-    docker.build(_DIRECTORY, image, "--target", "unpacked")
-    container = docker("create", image, "true").strip()
-    try:
-        programs.TOOLS.mkdir(parents=True, exist_ok=True)
-        docker("cp", f"{container}:/unpacked/usr/bin/kind", str(programs.TOOLS))
-    finally:
-        docker("rm", container)
 
 
 def _digest(docker: Docker, paths: list[Path]) -> str:

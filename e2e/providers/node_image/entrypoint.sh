@@ -38,7 +38,7 @@ run_kubelet() {
   kubelet "${options[@]}" --config /var/lib/kubelet/config.yaml \
     --kubeconfig /etc/kubernetes/kubelet.conf \
     --bootstrap-kubeconfig /etc/kubernetes/bootstrap-kubelet.conf \
-    --cgroup-driver cgroupfs --cgroup-root / \
+    --cgroup-driver cgroupfs --cgroup-root / --fail-cgroupv1=false \
     --oom-score-adj 0 --max-open-files "$(ulimit -Hn)"
 }
 

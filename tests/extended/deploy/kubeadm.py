@@ -27,6 +27,8 @@ def kube_proxy_files(
         api_server: The ``host:port`` to put in the kubeconfig.
         node_ip: The control plane's address, from which kubeadm derives ``bindAddress``.
     """
+    kubeadm = programs.require("kubeadm")
+    version = subprocess.check_output([kubeadm, "version", "--output=short"], text=True)
     documents = [
         {
             "apiVersion": "kubeadm.k8s.io/v1beta4",
@@ -37,7 +39,7 @@ def kube_proxy_files(
         {
             "apiVersion": "kubeadm.k8s.io/v1beta4",
             "kind": "ClusterConfiguration",
-            "kubernetesVersion": "v1.34.0",  # otherwise kubeadm looks it up online
+            "kubernetesVersion": version.strip(),  # otherwise kubeadm looks it up online
             "controlPlaneEndpoint": api_server,
             "networking": {"podSubnet": "10.244.0.0/16"},
         },
@@ -47,7 +49,7 @@ def kube_proxy_files(
             **(yaml.safe_load(fields) or {}),
         },
     ]
-    command = [programs.require("kubeadm"), "init", "phase", "addon", "kube-proxy"]
+    command = [kubeadm, "init", "phase", "addon", "kube-proxy"]
     with tempfile.NamedTemporaryFile("w", encoding="utf-8") as config:
         yaml.safe_dump_all(documents, config)
         config.flush()

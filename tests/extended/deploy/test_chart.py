@@ -5,6 +5,7 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
+from kubernetes_validate.utils import latest_version
 
 from tests.support.deploy.helm import CHART, IMAGE, dry_run_install, run
 
@@ -152,7 +153,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
         "algorithm=round-robin", "failover=eject", namespace="proxies",
     )  # fmt: skip
     for obj in objects:
-        kubernetes_validate.validate(obj, "1.36", strict=True)
+        kubernetes_validate.validate(obj, latest_version(), strict=True)
     config = settings(objects)
     (daemonset,) = [obj for obj in objects if obj["kind"] == "DaemonSet"]
     spec, (container,) = pod_template(objects)["spec"], pod_template(objects)["spec"]["containers"]

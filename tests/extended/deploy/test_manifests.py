@@ -8,6 +8,7 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
+from kubernetes_validate.utils import latest_version
 
 from agent import __version__
 from agent.daemon import watchdog
@@ -50,7 +51,7 @@ def load_config(variables: dict[str, str]) -> Config:
 def test_every_object_passes_the_strict_schema(directory: str) -> None:
     """Strict validation rejects unknown fields as well as wrong types."""
     for obj in render(directory):
-        kubernetes_validate.validate(obj, "1.36", strict=True)
+        kubernetes_validate.validate(obj, latest_version(), strict=True)
 
 
 @pytest.mark.parametrize("directory", OVERLAYS)
@@ -175,7 +176,7 @@ def test_systemd_never_stops_restarting_the_agent() -> None:
 def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
     """Only the init container, which runs ``onenth cleanup``, gets the agent's capabilities."""
     daemonset = yaml.safe_load((DEPLOY / "cleanup.yaml").read_text("utf-8"))
-    kubernetes_validate.validate(daemonset, "1.36", strict=True)
+    kubernetes_validate.validate(daemonset, latest_version(), strict=True)
     spec, agents = daemonset["spec"]["template"]["spec"], pod_spec("base")
     (cleanup,), (done,) = spec["initContainers"], spec["containers"]
     agent = agent_container("base")

@@ -29,7 +29,8 @@ def set_up_without_apt_and_gcc(
     for name in ("bash", "cat", "dirname", "id", "mktemp", "rm"):
         (programs / name).symlink_to(str(shutil.which(name)))
     stub(directory / "hack/uv.sh")
-    shutil.copy(ROOT / ".python-version", directory)
+    for name in (".python-version", ".kubernetes-version"):
+        shutil.copy(ROOT / name, directory)
     argv = [shutil.copy(SETUP, directory / "hack"), purpose]
     environment = {"PATH": str(programs), "PYTHON": sys.executable} | environment
     return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)

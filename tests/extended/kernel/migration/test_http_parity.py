@@ -164,8 +164,6 @@ DIFFERENCES = {
     "configz": (METRICS, request("GET /configz"), 200, 404),
     "slis": (METRICS, request("GET /metrics/slis"), 200, 404),
     "readyz": (HEALTH, request("GET /readyz"), 404, 200),
-    "statusz": (METRICS, "GET /statusz HTTP/1.0\r\n\r\n", 404, 200),
-    "unclean path": (HEALTH, request("GET //healthz"), 301, 404),
     "made-up method": (HEALTH, request("CHECK /healthz"), 200, 400),
     "bare LF": (HEALTH, "GET /healthz HTTP/1.0\n\n", 200, 400),
     "trailing bytes": (HEALTH, "GET /healthz HTTP/1.0\r\n\r\nextra", 200, 400),
@@ -179,3 +177,11 @@ DIFFERENCES = {
 def test_statuses_differ_as_documented(nodes: list[Namespace], name: str) -> None:
     port, raw_request, *statuses = DIFFERENCES[name]
     assert [send(node, port, raw_request).status for node in nodes] == statuses
+
+
+def test_only_kube_proxy_redirects_an_unclean_path(nodes: list[Namespace]) -> None:
+    """Its status depends on the version of Go that it was built with."""
+    kube_proxy, onenth = (send(node, HEALTH, request("GET //healthz")).status for node in nodes)
+
+    assert kube_proxy in {301, 307}
+    assert onenth == 404

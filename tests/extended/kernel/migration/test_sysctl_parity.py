@@ -103,7 +103,7 @@ def differences(kube_proxy: Sysctls, onenth: Sysctls) -> dict[str, tuple[str | N
             {
                 "iptables": {"localhostNodePorts": False},
                 "conntrack": {
-                    "maxPerCore": 1_200_000,
+                    "maxPerCore": 1_000_000 // CORES,
                     "tcpEstablishedTimeout": "200h",
                     "tcpCloseWaitTimeout": "20s",
                     "tcpBeLiberal": True,
@@ -111,7 +111,7 @@ def differences(kube_proxy: Sysctls, onenth: Sysctls) -> dict[str, tuple[str | N
                     "udpStreamTimeout": "5m",
                 },
             },
-            str(1_200_000 * CORES),
+            str(1_000_000 // CORES * CORES),
             id="everything set",
         ),
         pytest.param(

@@ -8,6 +8,7 @@ from collections import Counter
 import kubernetes_validate
 import pytest
 import structlog.testing
+from kubernetes_validate.utils import latest_version
 
 from agent.proxy.cluster.api_errors import StatusError
 from agent.proxy.cluster.event_recorder import EventRecorder, NodeEvent, make_event
@@ -21,7 +22,7 @@ EVENT = NodeEvent("ServiceQuarantined", "Sync", "It was refused.", Key("shop", "
 
 def test_an_event_about_a_service_is_in_its_namespace() -> None:
     event = make_event(EVENT, "node-1", EVENT_TIME)
-    kubernetes_validate.validate(event, "1.36", strict=True)
+    kubernetes_validate.validate(event, latest_version(), strict=True)
 
     assert event["apiVersion"] == "events.k8s.io/v1"
     assert event["metadata"]["namespace"] == "shop"
