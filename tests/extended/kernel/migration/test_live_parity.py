@@ -121,7 +121,7 @@ def is_comparable(case: Case) -> bool:
 
     The proxies are known to differ if a state has more than ``MAX_ENDPOINTS`` endpoints, duplicate
     endpoints, or a Service labeled ``service.kubernetes.io/headless``. onenth follows kube-proxy
-    1.36, but these tests may run 1.34. That version ignores a Service with that label even if it has a
+    1.36, but these tests may run 1.34, which ignores a Service with that label even if it has a
     cluster IP. And if a ready address is listed on two nodes, it prefers its own node, whereas
     onenth uses the last entry. docs/differences.md lists the deliberate differences.
     """
