@@ -1,7 +1,6 @@
 """Apply the configured kernel settings, for ``onenth init`` and ``onenth run``."""
 
 import contextlib
-import dataclasses
 from collections.abc import Callable, Collection
 
 from agent.addresses import Family
@@ -17,12 +16,15 @@ from agent.linux.sysctl import (
     read_int,
     routes_localnet,
 )
-from agent.proxy.config.click_options import SETTINGS, default_config
+from agent.proxy.config.click_options import SETTINGS, default_config, flatten
 from agent.proxy.config.settings import Config, node_settings
 from agent.proxy.config.value_types import as_text
 from agent.proxy.conntrack.settings import apply_conntrack, desired_conntrack
 from agent.proxy.mode import ProxyMode
 from agent.proxy.state.node import LOCALHOST, needs_route_localnet
+
+#: Prefixes of the keys that ``onenth init`` reads: where the guard goes, and conntrack's sysctls.
+_INIT_SETTINGS = ("mode", "iptables.backend", "conntrack.")
 
 
 def desired_settings(config: Config, families: Collection[Family]) -> list[DesiredSetting]:
@@ -33,25 +35,15 @@ def desired_settings(config: Config, families: Collection[Family]) -> list[Desir
 
 def init_command(config: Config, families: Collection[Family]) -> str:
     """Return the ``onenth init`` command that applies ``config`` without its file or variables."""
-    wanted, defaults = _init_settings(config), _init_settings(default_config())
+    defaults = dict(flatten(default_config()))
     flags = [
         f"{SETTINGS[key].opts[0]}={as_text(value)}"
-        for key, value in wanted.items()
-        if value != defaults[key]
+        for key, value in flatten(config)
+        if key.startswith(_INIT_SETTINGS) and value != defaults[key]
     ]
     if _serves_localhost(config, families):
         flags.append(f"--nodeport-addresses={LOCALHOST}")
     return " ".join(["onenth init", *flags])
-
-
-def _init_settings(config: Config) -> dict[str, object]:
-    """Return the conntrack settings, and those that say where to write the guard, by key."""
-    keys = (key for key in SETTINGS if key.startswith("conntrack."))
-    return {
-        "mode": config.mode,
-        "iptables.backend": config.iptables.backend,
-        **dict(zip(keys, dataclasses.astuple(config.conntrack), strict=True)),
-    }
 
 
 def prepare_node(

@@ -117,6 +117,16 @@ def build(values: Mapping[str, Any], cls: Any = Config, section: str = "") -> An
     return cls(**arguments)
 
 
+def flatten(config: Any, section: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the key and value of every setting in a ``Config``: the reverse of ``build``."""
+    for field in dataclasses.fields(config):
+        key, value = _key(field, section), getattr(config, field.name)
+        if dataclasses.is_dataclass(value):
+            yield from flatten(value, f"{key}.")
+        else:
+            yield key, value
+
+
 def default_config() -> Config:
     """Return the built-in defaults, ignoring flags, the environment and any configuration file."""
     values = {key: setting.type(setting.default, setting) for key, setting in SETTINGS.items()}
