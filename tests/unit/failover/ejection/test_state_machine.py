@@ -227,13 +227,14 @@ def test_ten_dead_nodes_trigger_a_probe_of_every_node(
 
 
 def test_sweep_costs_a_healthy_node_one_probe(network: Network) -> None:
-    """Ten dead nodes suggest a zone outage, so every healthy node is probed once (a *sweep*).
+    """Ten dead nodes suggest a zone outage, so every healthy node is probed once.
 
     Node red should get two probes: one at startup and one from the sweep. To keep red from also
     being probed as a witness, the test makes another healthy node a suspect. That node replies to
     its probes, so the detector needs no other witness.
     """
     nodes, pods = add_zone(network)
+    network.run(1)  # or the nodes that were probed last become suspects later, and need witnesses
     network.unreachable = set(nodes[:10])
     network.unresponsive = [*pods[:10], pods[-1]]
     network.run(30)
