@@ -153,6 +153,9 @@ def list_table(
     """
     if not nftables_netlink.has_table(family, name):
         return ""
-    options = ["--terse"] if terse else []
-    command = (*options, "list", "table", family.nft_name, name)
+    command = ["list", "table", family.nft_name, name]
+    if terse:
+        # For a table alone, nft 1.0.6 still loads the elements, at 2 KB each. Asking for a ruleset
+        # prevents that. It prints nothing, because nft loads only the last command's table.
+        command = ["--terse", "list ruleset arp;", *command]
     return NftRunner(runner).output(*command, timeout=timeout)

@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+from agent.addresses import Family
+from agent.nftables.kernel.program import list_table
 from agent.nftables.sync.audit import find_drift
 from agent.proxy.state.model import (
     FAILOVER_TABLE,
@@ -18,7 +20,7 @@ from agent.proxy.state.model import (
     Algorithm,
 )
 from tests.support import programs
-from tests.support.netns.running import NFTABLES, environment
+from tests.support.netns.running import NFTABLES, NamespaceRunner, environment
 from tests.support.netns.shim import mounted
 from tests.support.nftables.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, port, service
@@ -83,3 +85,14 @@ def test_recorded_cluster_states_have_no_drift(namespace):
             different[case["name"]] = drift
 
     assert different == {}
+
+
+@pytest.mark.parametrize("is_newest", [False, True])
+def test_a_terse_listing_has_no_elements_and_no_other_table(namespace, newest, is_newest):
+    elements = "set s { type inet_service; elements = { 80 }; }"
+    namespace.run(["nft", f"add table arp other; table ip onenth {{ {elements}; }}"])
+    runner = NamespaceRunner(namespace, *(newest if is_newest else ()))
+
+    listing = namespace.call(list_table, Family.V4, runner, terse=True)
+
+    assert " ".join(listing.split()) == "table ip onenth { set s { type inet_service } }"
