@@ -275,20 +275,23 @@ class _Reflector:
     def _take_precautions(self) -> None:
         """Relist or check the version if that is due, unless the server is too busy for it."""
         self._is_listing = self._is_list_due
+        # After a watch that ended normally, the next will work even if a full list can't finish.
+        can_list_wait = self._is_listing and not self._is_resuming
         try:
             if self._is_listing:
                 self._list()
             elif self._is_version_suspect:
                 self._check_version()
-        except StatusError as error:
-            if error.status not in _OVERLOADED:
+        except ApiError as error:
+            is_throttled = isinstance(error, StatusError) and error.status in _OVERLOADED
+            if not (is_throttled or can_list_wait):
                 raise
             self._throttled_until = time.monotonic() + error.retry_after
             if self._is_listing:
                 self._relist_at = math.inf
                 self._schedule_relist()
             self._observer.list_failed(self.kind)
-            self._log.warning("list throttled, watching without it", error=str(error))
+            self._log.warning("list failed, watching without it", error=str(error))
 
     def _recover(self, error: ApiError) -> None:
         """Decide whether to resume the watch or to relist, and wait before doing so."""
@@ -389,6 +392,8 @@ class _Reflector:
             message = f"the API server closed the {self.kind.value} watch early"
             return self._handle_lost_watch(WatchClosedError(message), silence)
         self._length.ended()
+        # A watch from a version that the server has yet to reach gets not even a last bookmark.
+        self._is_version_suspect |= not silence.has_data
         return WatchEndReason.CLOSED
 
     def _next_watch_seconds(self, now: float) -> int:

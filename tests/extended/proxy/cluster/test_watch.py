@@ -672,6 +672,33 @@ def test_everything_is_listed_again_even_if_no_request_fails(
     assert server.seen("watch", "services")[0].query["timeoutSeconds"] == "1"
 
 
+@pytest.mark.parametrize("fault", [Fault(cut=True), Fault(status=500)], ids=["lost", "error"])
+def test_changes_arrive_while_the_periodic_list_fails(
+    server: FakeAPIServer, source: Start, monkeypatch: pytest.MonkeyPatch, fault: Fault
+) -> None:
+    """A load balancer cuts a list that an overloaded server is slow to start."""
+    monkeypatch.setattr("agent.proxy.cluster.api_source._RELIST_SECONDS", (2.0, 2.0))
+    _, sink = source()
+    _wait_for_watch(server, sink)
+    server.fail(fault, verb="list", plural="services", times=None)
+    lists = len(server.seen("list", "services"))
+    sink.wait(lambda: len(server.seen("list", "services")) > lists)
+    server.put(service("s", "10.96.0.1"))
+
+    sink.wait(lambda: sink.names() == {"s"})
+
+
+def test_a_watch_that_ends_without_any_data_is_followed_by_a_version_check(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
+) -> None:
+    """That is all that a short watch shows of a server that was restored to an older version."""
+    server.bookmark_seconds = 3600
+    _, sink = source(watch_min=1.0, watch_max=1.0)
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) >= 2)
+
+    assert server.seen("list", "services")[1].query["limit"] == "1"
+
+
 @pytest.fixture(name="cut_idle_watches")
 def _cut_idle_watches(
     server: FakeAPIServer, observer: RecordingObserver, monkeypatch: pytest.MonkeyPatch
@@ -726,8 +753,9 @@ def test_a_long_watch_that_meets_a_known_idle_timeout_is_renewed_at_once(
     monkeypatch.setattr("agent.proxy.cluster.watch_length._RETRY_LONG_SECONDS", (0.5, 0.5))
     _, sink = source()
     cut_idle_watches(sink, 2)
-    lists, lines = len(server.seen("list", "services")), len(logs)
+    lines = len(logs)
     sink.wait(lambda: observer.started.count(Kind.SERVICE) == 4)
+    lists = len(server.seen("list", "services"))
     time.sleep(1)
     server.cut()
     sink.wait(lambda: observer.started.count(Kind.SERVICE) == 5)
