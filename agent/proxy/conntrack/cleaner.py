@@ -189,12 +189,13 @@ class PeriodicCleaner(Cleaner):
 
         if not current.services():
             return
-        answered = conntrack.connections(family, "udp", dnat=False, replied=True)
-        yield from in_batches(filter(is_with_the_wrong_server, answered))
-
         unanswered = filter(is_stale, conntrack.connections(family, dnat=False, replied=False))
         for waiting in self._after_grace(unanswered, _REPLY_GRACE_SECONDS):
             yield from _still_stale(family, waiting, is_stale)
+
+        # Read these last, so that they include the flows that got a reply in the meantime.
+        answered = conntrack.connections(family, "udp", dnat=False, replied=True)
+        yield from in_batches(filter(is_with_the_wrong_server, answered))
 
 
 class UnansweredCleaner(Cleaner):
