@@ -78,8 +78,12 @@ class Audit(TableChecks):
             yield drift
             if drift and any(item.what == "missing" for item in drift):
                 return  # the elements would only say the same again
-        yield from self._compare_elements()
-        yield from self._count_elements()
+        reported: set[str | None] = set()
+        for drift in self._compare_elements():
+            reported.update(item.chain for item in drift)
+            yield drift
+        for drift in self._count_elements():
+            yield [item for item in drift if item.chain not in reported]
 
     def _compare_contents(self) -> Iterator[list[Drift] | None]:
         commits = self._kernel.commits.by_others()
