@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent import __version__
-from tests.support.history import EARLIER_COMMITS, check_out
+from tests.support.history import EARLIER_COMMITS, RELEASE, check_out
 from tests.support.netns.running import Host
 from tests.support.objects import endpoint_slice, service
 from tests.support.paths import ROOT
@@ -117,11 +117,11 @@ def test_sources_without_git_can_be_built(checkout: Path, tmp_path: Path) -> Non
     assert re.fullmatch(rf"{__version__}\+unknown\.\w{{8}}", version_in(tmp_path / "installed"))
 
 
-@pytest.mark.parametrize("commit", EARLIER_COMMITS)
+@pytest.mark.parametrize("commit", EARLIER_COMMITS[: EARLIER_COMMITS.index(RELEASE)])
 def test_earlier_plugins_recognize_the_longest_version(
     checkout: Path, tmp_path: Path, commit: str
 ) -> None:
-    """They take an agent whose version they can't parse for their own."""
+    """They take an agent whose version they can't parse for their own. 0.3.0 compares formats."""
     edit(checkout, "one = 1")
     line = version_line(checkout)
     code = (
