@@ -257,7 +257,7 @@ def test_watch_from_a_future_version_delivers_nothing(client: Client) -> None:
     assert watch(client, current_version(client) + 1000, 3) == []
 
 
-def test_watch_that_ends_normally_causes_no_list_request_and_no_log_line(
+def test_watch_that_ends_normally_causes_no_relist_and_no_log_line(
     client: Client, start: Start, observer: RecordingObserver, logs: list[Any]
 ) -> None:
     start(watch_min=2.0, watch_max=2.0)
@@ -266,7 +266,9 @@ def test_watch_that_ends_normally_causes_no_list_request_and_no_log_line(
         until(lambda: len(observer.ends()) >= 2)
 
     assert observer.ends()[:2] == [WatchEndReason.CLOSED] * 2
-    assert (spy.call_args_list, logs) == ([], [])
+    # A watch this short gets no bookmark, so a list of one object checks the version after it.
+    relists = [call for call in spy.call_args_list if call.kwargs.get("limit") != 1]
+    assert (relists, logs) == ([], [])
 
 
 def test_watch_is_resumed_after_its_connection_goes_silent(

@@ -699,6 +699,19 @@ def test_a_watch_that_ends_without_any_data_is_followed_by_a_version_check(
     assert server.seen("list", "services")[1].query["limit"] == "1"
 
 
+def test_a_watch_that_ends_after_delivering_data_is_followed_by_no_list_request(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
+) -> None:
+    _, sink = source(watch_min=2.0, watch_max=2.0)
+    _wait_for_watch(server, sink)
+    server.put(service("s", "10.96.0.1"))
+    sink.wait(lambda: sink.names() == {"s"})
+    lists, watches = len(server.seen("list", "services")), observer.started.count(Kind.SERVICE)
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) > watches)
+
+    assert len(server.seen("list", "services")) == lists
+
+
 @pytest.fixture(name="cut_idle_watches")
 def _cut_idle_watches(
     server: FakeAPIServer, observer: RecordingObserver, monkeypatch: pytest.MonkeyPatch
