@@ -1,6 +1,6 @@
 """Read what the failover table has counted, and attribute it to Service ports.
 
-Section 9 of ``table.nft`` does the counting. Its sets are empty while all Services work.
+``counting.nft`` does the counting. Its sets are empty while all Services work.
 """
 
 import dataclasses

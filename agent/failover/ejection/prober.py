@@ -4,7 +4,7 @@ A *probe* starts with a ping. If there is no reply, it makes up to three more at
 ping and a TCP connection. The target's kernel handles both itself, so it replies promptly even if
 its applications are overloaded. A refused connection also counts as a reply.
 
-The rules in ``table.nft`` keep these connections from matching a Service, and drop the handshake's
+The rules in ``probes.nft`` keep these connections from matching a Service, and drop the handshake's
 final ACK so that the listening application never sees them.
 
 A live node fails a probe if its conntrack table is full. If its firewall blocks or rate-limits

@@ -4,7 +4,7 @@ The failover table lists the connections that keep sending data to a silent endp
 polls that list, which is normally empty, and looks up each connection's conntrack entry. It only
 scans all of conntrack when a node is confirmed dead.
 
-Only the client is reset, and nothing is sent to the server. ``table.nft`` describes the packets
+Only the client is reset, and nothing is sent to the server. ``resets.nft`` describes the packets
 involved.
 """
 

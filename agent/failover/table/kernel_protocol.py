@@ -18,7 +18,7 @@ class TableKernel(Protocol):
 
     @property
     def template(self) -> str:
-        """The contents of ``table.nft``."""
+        """The contents of ``table.nft`` and the files that it includes."""
 
     @property
     def commits(self) -> Commits:

@@ -1,9 +1,10 @@
 """Read the ``onenth-failover`` nftables table, of which there is one per IP family.
 
-``table.nft`` describes the table's sets. Unless noted otherwise, everything here raises
+The files in ``template/`` describe its sets. Unless noted otherwise, everything here raises
 KernelError if a netlink request fails, and treats a missing set as empty.
 """
 
+import re
 import time
 from collections.abc import Collection, Iterable, Sequence
 from importlib import resources
@@ -17,10 +18,17 @@ from agent.linux.netlink import NetlinkSocket
 from agent.linux.nftables_sets import NftSet, SetKey
 from agent.proxy.state.model import FAILOVER_TABLE
 
+_INCLUDE = re.compile(r'^include "(?P<name>.+)"$', re.MULTILINE)
+
 
 def read_template() -> str:
-    """Return the contents of ``table.nft``, for ``agent.failover.table.rules.replace_table``."""
-    return resources.files("agent.failover.table").joinpath("table.nft").read_text("utf-8")
+    """Return ``table.nft`` with the files that it includes, for ``rules.replace_table``."""
+    directory = resources.files("agent.failover.table") / "template"
+
+    def read(name: str) -> str:
+        return (directory / name).read_text("utf-8")
+
+    return _INCLUDE.sub(lambda include: read(include["name"]), read("table.nft"))
 
 
 class FailoverTable:

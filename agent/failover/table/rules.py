@@ -1,7 +1,7 @@
 """Turn ``table.nft`` into a script that creates the ``onenth-failover`` nftables table.
 
-That file, the *template*, holds and explains all of failover's rules, and its header describes the
-names and tags that this module resolves. ``agent.failover.table.reader.read_template`` reads it.
+That file and those that it includes are the template, which holds and explains all of failover's
+rules. Its header describes the names and tags that this module resolves.
 """
 
 import re
@@ -55,7 +55,7 @@ def replace_table(
     """Return an ``nft --file`` script that creates or replaces the table, with all sets empty.
 
     Args:
-        template: The contents of ``table.nft``.
+        template: From ``agent.failover.table.reader.read_template``.
         node: The IP family and settings. Its failover level must be above ``none``.
         timeouts: The node's TCP conntrack timeouts in seconds, keyed by state as in the sysctl
             names, such as ``close_wait``.
@@ -127,7 +127,7 @@ def _select_by_tag(lines: Iterable[str], tags: Mapping[str, bool]) -> Iterator[s
         applies = True
         if tag := _TAG.match(line.lstrip()):
             if tag["name"] not in tags:
-                raise ValueError(f"table.nft has an unknown tag in {line!r}: use {', '.join(tags)}")
+                raise ValueError(f"a rule has an unknown tag in {line!r}: use {', '.join(tags)}")
             applies = tags[tag["name"]] != bool(tag["negated"])
 
         if in_dropped_chain:
@@ -145,7 +145,7 @@ def _expand_names(lines: Iterable[str], predefined: Mapping[str, str]) -> Iterat
         try:
             expanded = string.Template(line).substitute(names)
         except KeyError as error:
-            raise ValueError(f"table.nft uses {error} before defining it, in {line!r}") from None
+            raise ValueError(f"a rule uses {error} before defining it, in {line!r}") from None
 
         if definition := _DEFINE.fullmatch(expanded):
             names[definition["name"]] = definition["text"]

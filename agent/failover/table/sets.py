@@ -1,7 +1,7 @@
 """What the agent needs to know about the sets and maps of the ``onenth-failover`` nftables table.
 
-``table.nft`` declares and explains them. The agent fills the *static* sets. The rules fill the
-*dynamic* sets, whose elements expire.
+The files in ``template/`` declare and explain them. The agent fills the *static* sets. The rules
+fill the *dynamic* sets, whose elements expire.
 """
 
 from typing import NamedTuple
@@ -92,7 +92,7 @@ class DynamicSet(NamedTuple):
     """A dynamic set that the agent or the CLI reads.
 
     Attributes:
-        seconds: The set's timeout, as declared in ``table.nft``. Subtracting an element's remaining
+        seconds: The set's timeout, as declared in the template. Subtracting an element's remaining
             time from it gives the element's age.
     """
 
@@ -100,7 +100,7 @@ class DynamicSet(NamedTuple):
     seconds: float
 
 
-#: ``$HANDSHAKE_TIMEOUT`` and ``$STEERING_TIMEOUT`` in ``table.nft``.
+#: ``$HANDSHAKE_TIMEOUT`` and ``$STEERING_TIMEOUT`` in ``names.nft``.
 HANDSHAKE_SECONDS = 20
 STEERING_SECONDS = 6
 

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import zipfile
+from importlib import resources
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,6 @@ import pytest
 import yaml
 
 from agent import __version__
-from agent.failover.table.reader import read_template
 from tests.support.deploy import helm
 from tests.support.deploy.doc_commands import COMMANDS, INSTALL_PLUGIN, INSTALL_RELEASE
 from tests.support.deploy.guides import build_release, unpack_release
@@ -36,7 +36,9 @@ def test_the_wheel_includes_the_kubectl_plugin(out: Path) -> None:
 
 def test_the_wheel_includes_the_failover_rules(out: Path) -> None:
     with zipfile.ZipFile(out / f"onenth-{__version__}-py3-none-any.whl") as wheel:
-        assert wheel.read("agent/failover/table/table.nft").decode() == read_template()
+        packaged = {Path(name).name for name in wheel.namelist() if name.endswith(".nft")}
+    template = resources.files("agent.failover.table") / "template"
+    assert packaged == {file.name for file in template.iterdir()}
 
 
 def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:

@@ -9,7 +9,7 @@ which then retransmits the SYN. The rules *steer* (DNAT) this retry to an altern
 
 Each function registered with ``scenarios.add`` is a test case. They run concurrently in one
 cluster, and ``test_alternates`` reports each result. Most force the first SYN to a failing endpoint
-outside the Service, so that a connection can only succeed if it is steered. ``table.nft``
+outside the Service, so that a connection can only succeed if it is steered. ``retries.nft``
 describes the nftables sets that they fill and inspect.
 """
 

@@ -43,7 +43,7 @@ from tests.support.netns.running import BACKENDS, NFTABLES, flows
 from tests.support.objects import NODE, TARGET
 from tests.support.wait import stays, until
 
-#: The wrong acknowledgment number in a nudge, as defined in ``table.nft``.
+#: The wrong acknowledgment number in a nudge, as defined in ``names.nft``.
 NUDGE_ACK_NUMBER = 0x6E756467
 
 scenarios = Scenarios(
