@@ -10,6 +10,7 @@ from typing import Self
 
 import msgspec
 
+from agent.first_line import Rank, Statement
 from agent.text import pluralize, truncate
 from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
@@ -30,6 +31,15 @@ _STYLES = {
     OverallResult.OK: "green",
     OverallResult.FAULTY: "red",
     OverallResult.INCOMPLETE: "yellow",
+}
+
+
+#: How the first line introduces nodes without a response, where the cause is known.
+_UNCHECKED = {
+    NoResponseCause.NO_AGENT: (Rank.UNKNOWN, "there is no agent on"),
+    NoResponseCause.NOT_RUNNING: (Rank.UNKNOWN, "the agent is not running on"),
+    NoResponseCause.TIMEOUT: (Rank.UNKNOWN, "no response from"),
+    NoResponseCause.KUBE_PROXY: (Rank.NOTE, "kube-proxy serves"),
 }
 
 
@@ -72,7 +82,7 @@ class ClusterReport(_Sampled, frozen=True):
         """Return the report, marked as covering only a sample of the nodes if there is one."""
         if sample is None:
             return self
-        verdict = f"{self.verdict} (a sample of {len(sample.nodes)} of {sample.total:,} nodes)"
+        verdict = f"{self.verdict} {sample_suffix(sample)}"
         return msgspec.structs.replace(self, verdict=verdict, sample=sample)
 
     def lines(self, *, wide: bool) -> Iterator[Line]:
@@ -91,6 +101,11 @@ class ClusterReport(_Sampled, frozen=True):
     def details(self, *, wide: bool) -> Iterator[Line]:
         """Yield the command-specific lines between the verdict and the "Not checked" section."""
         raise NotImplementedError
+
+
+def sample_suffix(sample: NodeSample | None) -> str:
+    """Return the words that end the first line if only a sample of the nodes was asked."""
+    return f"(a sample of {len(sample.nodes)} of {sample.total:,} nodes)" if sample else ""
 
 
 def group_nodes[K: Hashable](pairs: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
@@ -123,6 +138,34 @@ def note_lines(title: str, items: Sequence[NodeNote], *, wide: bool) -> Iterator
     return section(title, [paragraph(text, 2) for text in texts], wide=wide)
 
 
+def unchecked_statements(unchecked: Sequence[UncheckedNodes]) -> list[Statement]:
+    """Return what the first line says about the nodes that couldn't be checked."""
+    by_cause = group_nodes((node, group.cause) for group in unchecked for node in group.nodes)
+    statements = []
+    for cause, nodes in by_cause.items():
+        rank, text = _UNCHECKED.get(cause, (Rank.UNKNOWN, "could not check"))
+        statements.append(Statement(rank, text, nodes, noun="node"))
+    return statements
+
+
+def overall_result(
+    responses: Iterable[tuple[str, object]], *, has_faults: bool, needs_all_nodes: bool = True
+) -> OverallResult:
+    """Combine ``(node, response)`` pairs into a result, which isn't OK if a response is missing.
+
+    Without ``needs_all_nodes``, it can be OK if those nodes all run kube-proxy, and others have
+    responded.
+    """
+    if has_faults:
+        return OverallResult.FAULTY
+    responses = list(responses)
+    unchecked = unchecked_nodes(responses)
+    missing = {node for group in unchecked for node in group.nodes}
+    if not needs_all_nodes and any(node not in missing for node, _ in responses):
+        unchecked = [group for group in unchecked if group.cause is not NoResponseCause.KUBE_PROXY]
+    return OverallResult.INCOMPLETE if unchecked else OverallResult.OK
+
+
 def assess(
     verdict: str,
     responses: Iterable[tuple[str, object]],
@@ -130,12 +173,7 @@ def assess(
     has_faults: bool,
     needs_all_nodes: bool = True,
 ) -> tuple[str, OverallResult, list[UncheckedNodes]]:
-    """Return a report's verdict, overall result and unchecked nodes.
-
-    ``responses`` holds ``(node, response)`` pairs. If any nodes couldn't be checked, their count is
-    appended to the verdict and the result is never OK. Without ``needs_all_nodes``, it can be OK if
-    those nodes all run kube-proxy, and others have responded.
-    """
+    """Return the verdict with a count of the unchecked nodes, the result, and those nodes."""
     responses = list(responses)
     unchecked = unchecked_nodes(responses)
     nodes = {node for group in unchecked for node in group.nodes}
@@ -149,8 +187,5 @@ def assess(
         verdict += f"; {pluralize(len(with_kube_proxy), 'node runs', 'nodes run')} kube-proxy"
     if others:
         verdict += f"; {pluralize(len(others), 'node')} not checked"
-
-    has_response = any(node not in nodes for node, _ in responses)
-    missing = others if has_response and not needs_all_nodes else nodes
-    result = OverallResult.INCOMPLETE if missing else OverallResult.OK
-    return verdict, OverallResult.FAULTY if has_faults else result, unchecked
+    result = overall_result(responses, has_faults=has_faults, needs_all_nodes=needs_all_nodes)
+    return verdict, result, unchecked
