@@ -12,7 +12,8 @@ from agent.proxy.sync.rate_limit import RateLimit
 #: How long a probe can pin its entry: up to 45 s while it is reachable, 8 s while the kernel checks
 #: it again, and 5 s after that. So can a failed probe, because a firewalled node answers ARP.
 _PINNED_SECONDS = 60.0
-#: The share of the table that probes may fill, and the share if they are urgent.
+#: The share of the table that probes may fill, and the share if they are urgent. With Linux's
+#: default of 1,024 entries, that is 410 and 666 nodes a minute.
 _ROUTINE_SHARE = 0.4
 _URGENT_SHARE = 0.65
 #: A probe lasts at most four steps of the detector, so the burst also bounds the open sockets.

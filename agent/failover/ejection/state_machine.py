@@ -40,6 +40,7 @@ from agent.proxy.state.ejection import NodeState
 _SUSPECT_INTERVAL_SECONDS = 1.0
 _EJECTED_INTERVAL_SECONDS = 1.5
 #: With more dead nodes than this, that interval grows in proportion, and their probes are routine.
+#: All dead nodes then share 27 probes a second.
 _MANY_DEAD_NODES = 40
 _MAX_UNANSWERED_INTERVAL_SECONDS = 60.0
 #: An ejected node gets no traffic that could prove the ejection wrong, so ejections expire.
