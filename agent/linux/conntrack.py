@@ -24,7 +24,7 @@ import os
 import re
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from itertools import chain
 
 import msgspec
@@ -149,6 +149,11 @@ def _tuple_layout(ip_size: int) -> tuple[struct.Struct, bytes, bytes]:
 
 
 _TUPLE_LAYOUTS = {Family.V4: _tuple_layout(4), Family.V6: _tuple_layout(16)}
+#: The source IP and port of the original tuple.
+_CLIENT_LAYOUTS = {
+    family: struct.Struct(f"=4x 4x 4x{ip_size}s 4x{ip_size}x 4x 8x 4x2s")
+    for family, ip_size in ((Family.V4, 4), (Family.V6, 16))
+}
 
 
 class ConntrackEntry(msgspec.Struct, frozen=True, gc=False):
@@ -233,21 +238,27 @@ def _matching(
     endpoints = set(map(pack, endpoint_ips))
     fields = _TUPLE_LAYOUTS[family][0]
 
-    def is_wanted(message: bytes) -> bool:
+    def is_wanted(addresses: Container[object], ips: Container[bytes], message: bytes) -> bool:
         if len(message) < ATTRIBUTES_OFFSET + fields.size:
             return False
         _, ip, _, port, _, endpoint, _ = fields.unpack_from(message, ATTRIBUTES_OFFSET)
-        return endpoint in endpoints or (ip, port) in to or (b"", port) in to
+        return endpoint in ips or (ip, port) in addresses or (b"", port) in addresses
 
-    # Many kernels invert the comparison of IPv6 addresses in a filter.
+    # Each dump keeps only what it asked for, since it may repeat the others' entries: the kernel
+    # ignores the ports of SCTP in a filter, and before 5.8, the whole filter. Many kernels also
+    # invert the comparison of IPv6 addresses, so those are left out.
     is_v4 = family is Family.V4
-    filters = {_tuple_filter(protocol, ip if is_v4 else b"", port) for ip, port in to}
-    filters |= {_tuple_filter(protocol, endpoint=ip) for ip in endpoints}
+    by_filter = group_by(
+        to, lambda each: _tuple_filter(protocol, each[0] if is_v4 else b"", each[1])
+    )
+    dumps = {body: (set(group), set[bytes]()) for body, group in by_filter.items()}
+    dumps |= {_tuple_filter(protocol, endpoint=ip): (set(), {ip}) for ip in endpoints}
     can_filter = not endpoints or (is_v4 and _kernel() >= _FIRST_KERNEL_WITH_REPLY_FILTER)
-    if not can_filter or len(filters) > _MAX_FILTERED_DUMPS:
-        filters = {_tuple_filter(protocol)}
-    for body in filters:
-        yield from _dump(family, protocol, status_filter + body, is_wanted)
+    if not can_filter or len(dumps) > _MAX_FILTERED_DUMPS:
+        dumps = {_tuple_filter(protocol): (to, endpoints)}
+    for body, wanted in dumps.items():
+        selects = functools.partial(is_wanted, *wanted)
+        yield from _dump(family, protocol, status_filter + body, selects)
 
 
 def _kernel() -> tuple[int, ...]:
@@ -341,6 +352,11 @@ def is_unanswered_without_snat(entry: ConntrackEntry) -> bool:
 def identity(family: Family, entry: ConntrackEntry) -> bytes:
     """Return an entry's raw original and reply tuples, which identify it across dumps."""
     return entry.message[ATTRIBUTES_OFFSET : ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size]
+
+
+def raw_client(family: Family, entry: ConntrackEntry) -> tuple[bytes, bytes]:
+    """Return the packed IP and port of ``client_of``, which is many times faster."""
+    return _CLIENT_LAYOUTS[family].unpack_from(entry.message, ATTRIBUTES_OFFSET)
 
 
 def _without_overlaps(destinations: Collection[SocketAddress]) -> set[Address]:

@@ -11,6 +11,7 @@ import socket
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
+from ipaddress import ip_address
 
 import pytest
 
@@ -115,6 +116,28 @@ def test_udp_flows_are_selected_by_destination_port_or_endpoint(cluster: Cluster
     assert ports([("", 54)], []) == [54]
     assert ports([], [cluster.pod(1)]) == [54]
     assert ports([], []) == []
+
+
+def test_sctp_entry_is_listed_once_although_the_kernel_ignores_a_filters_port(
+    cluster: Cluster,
+) -> None:
+    entry = f"-I -p sctp -s {cluster.pod(0)} -d {cluster.service} --sport 1 --dport 80 -t 100"
+    entry += " --state ESTABLISHED --orig-vtag 1 --reply-vtag 2"
+    cluster.testbed.node.run(["conntrack", *entry.split()])
+    destinations = [("sctp", cluster.service, 80), ("sctp", "", 30080)]
+
+    found = conntrack.connections(cluster.family, destinations=destinations)
+
+    assert [each.destination[1] for each in cluster.testbed.node.call(list, found)] == [80]
+
+
+def test_raw_client_is_the_packed_source_of_the_flow(cluster: Cluster) -> None:
+    cluster.dnat_to_pod(0)
+    cluster.testbed.connect(cluster.testbed.client, cluster.service, 53, protocol="udp")
+    (entry,) = cluster.entries()
+
+    ip, port = conntrack.client_of(cluster.family, entry)
+    assert conntrack.raw_client(cluster.family, entry) == (ip_address(ip).packed, port.to_bytes(2))
 
 
 def test_client_moves_to_the_new_endpoint_after_its_entry_is_deleted(cluster: Cluster) -> None:
