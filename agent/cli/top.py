@@ -31,7 +31,7 @@ from agent.diagnostics.programmed import Absence
 from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.top.meter import ConnectionMeter
 from agent.diagnostics.top.reading import Reading
-from agent.diagnostics.top.statistics import EndpointRow, Row
+from agent.diagnostics.top.statistics import EndpointRow, Row, format_served
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
 from agent.report.status.document import FailingService
@@ -112,12 +112,13 @@ def _failing_lines(services: Sequence[FailingService]) -> Iterator[tuple[str, st
 def _row_lines(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:
     name = f"{row.service} (v6)" if row.family == "IPv6" else row.service
     failure = _failure_label(row.endpoints)
-    yield _format_line(name, row, "", failure), "red" if failure else ""
+    yield _format_line(name, row, row.lower_bounds, "", failure), "red" if failure else ""
 
     for part in row.endpoints if endpoints else ():
         share = "" if part.proportion is None else f"{part.proportion:.1%}"
         failure = "ejected" if part.ejected else _failure_label([part])
-        yield _format_line(f"  {part.endpoint}", part, share, failure), "red" if failure else "dim"
+        line = _format_line(f"  {part.endpoint}", part, row.lower_bounds, share, failure)
+        yield line, "red" if failure else "dim"
 
 
 def _failure_label(endpoints: Sequence[EndpointRow]) -> str:
@@ -130,10 +131,13 @@ def _failure_label(endpoints: Sequence[EndpointRow]) -> str:
     return f"{ejected} ejected" if ejected else ""
 
 
-def _format_line(name: str, counts: Row | EndpointRow, share: str, state: str) -> str:
+def _format_line(
+    name: str, counts: Row | EndpointRow, lower_bounds: Sequence[str], share: str, state: str
+) -> str:
     if len(name) > _NAME_WIDTH:
         name = f"{name[:14]}…{name[-17:]}"
-    served = f"{counts.per_second:>7.1f} {counts.total:>8}"
+    rate, total = format_served(counts.per_second, counts.total, lower_bounds)
+    served = f"{rate:>7} {total:>8}"
     current = f"{counts.established:>6} {counts.unanswered:>5}"
     return f"{name:<{_NAME_WIDTH}} {served} {current} {share:>6} {state:>10}".rstrip()
 
@@ -185,8 +189,9 @@ def top(
 
     NEW/S, TOTAL and SHARE count the connections that each endpoint served, according to conntrack.
     TOTAL starts with those that it still holds: open ones, and those closed in the last 10 to
-    120 s. Longer intervals can therefore miss some. EST counts established connections, and UNANS
-    unanswered ones.
+    120 s. ≥ (lower_bounds in JSON) marks figures that may be too low, because the interval is
+    longer or a client reuses its ports. EST counts established connections, and UNANS unanswered
+    ones.
 
     STATE flags endpoints that refuse connections, are unresponsive, or were ejected because their
     node is unreachable. Services at which connections failed in the last minute are listed first.

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from agent.addresses import split_endpoint
-from agent.diagnostics.top.statistics import EndpointRow, Row
+from agent.diagnostics.top.statistics import EndpointRow, Row, format_served
 from agent.linux.nft.chain import MAX_COMMENT
 from agent.proxy.state.failures import OUTAGE_REASONS
 from agent.report.status.document import FailingService
@@ -88,11 +88,15 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
 
 
 class PortTotals(msgspec.Struct, frozen=True):
-    """The per-endpoint totals of a Service port (``namespace/name:port``) in one IP family."""
+    """The per-endpoint totals of a Service port (``namespace/name:port``) in one IP family.
+
+    ``lower_bounds`` has the figures that may be too low on any node, as in ``Row``.
+    """
 
     service: str
     family: str
     endpoints: list[EndpointTotals]
+    lower_bounds: list[str]
 
     @property
     def per_second(self) -> float:
@@ -184,16 +188,20 @@ def _matches(port: str, name: str) -> bool:
 def _sum_ports(rows: Iterable[tuple[str, Row]], service: ServiceFacts | None) -> list[PortTotals]:
     # Group the rows by (Service port, IP family), then by endpoint, then by reporting node.
     parts: dict[tuple[str, str], dict[str, dict[str, EndpointRow]]] = {}
+    lower_bounds: dict[tuple[str, str], set[str]] = {}
     for node, row in rows:
         by_endpoint = parts.setdefault((row.service, row.family), {})
+        lower_bounds.setdefault((row.service, row.family), set()).update(row.lower_bounds)
         for part in row.endpoints:
             by_endpoint.setdefault(part.endpoint, {})[node] = part
 
     ports = [
         PortTotals(
-            name, family, [_sum_endpoint(*item, service) for item in sorted(by_endpoint.items())]
+            *key,
+            endpoints=[_sum_endpoint(*item, service) for item in sorted(by_endpoint.items())],
+            lower_bounds=sorted(lower_bounds[key]),
         )
-        for (name, family), by_endpoint in sorted(parts.items())
+        for key, by_endpoint in sorted(parts.items())
     ]
     return sorted(ports, key=lambda port: (not port.has_failures, -port.per_second))
 
@@ -224,24 +232,32 @@ def _verdict(ports: Sequence[PortTotals], checked: Sequence[str], total: int) ->
     failing = {totals.endpoint for port in ports for totals in port.endpoints if totals.failures}
     if failing:
         return pluralize(len(failing), "endpoint is failing", "endpoints are failing")
-    return f"{sum(port.per_second for port in ports):,.1f} new connections per second on {nodes}"
+    bound = "at least " if any("per_second" in port.lower_bounds for port in ports) else ""
+    rate = sum(port.per_second for port in ports)
+    return f"{bound}{rate:,.1f} new connections per second on {nodes}"
 
 
 def _table_rows(port: PortTotals) -> Iterator[tuple[list[str], str]]:
     """Yield ``(cells, style)`` for a Service port's summary row, then for each endpoint's row."""
     name = port.service + (" (v6)" if port.family == "IPv6" else "")
     rate = port.per_second
-    yield [truncate(name), f"{rate:.1f}", "", *_count_cells(port.endpoints), "", "", ""], ""
+    yield [truncate(name), *_number_cells(port, port.endpoints, ""), "", "", ""], ""
     for totals in port.endpoints:
-        rates = [f"{totals.per_second:.1f}", f"{totals.per_second / rate:.0%}" if rate else "-"]
+        share = f"{totals.per_second / rate:.0%}" if rate else "-"
         state = [", ".join(totals.failures), totals.pod or "-", totals.node or "-"]
-        cells = [f"  {totals.endpoint}", *rates, *_count_cells([totals]), *state]
+        cells = [f"  {totals.endpoint}", *_number_cells(port, [totals], share), *state]
         yield cells, "red" if totals.failures else "dim"
 
 
-def _count_cells(endpoints: Sequence[EndpointTotals]) -> list[str]:
-    numbers = ((totals.total, totals.established, totals.unanswered) for totals in endpoints)
-    return [str(sum(column)) for column in zip((0, 0, 0), *numbers, strict=True)]
+def _number_cells(port: PortTotals, endpoints: Sequence[EndpointTotals], share: str) -> list[str]:
+    """Return the cells from NEW/S to UNANS, summed over some of a port's endpoints."""
+    rate, total = format_served(
+        sum(each.per_second for each in endpoints),
+        sum(each.total for each in endpoints),
+        port.lower_bounds,
+    )
+    established = sum(each.established for each in endpoints)
+    return [rate, share, total, str(established), str(sum(each.unanswered for each in endpoints))]
 
 
 def _failure_paragraphs(ports: Iterable[PortTotals], *, wide: bool) -> Iterator[list[Line]]:

@@ -5,7 +5,8 @@ Counters on the rules would credit the first choice, even if failover then retri
 
 A connection is *served* once it has had a reply, and *unanswered* until then. Some UDP protocols
 never reply, so if no endpoint of a UDP port does, all of its flows count as served too. Conntrack
-keeps a closed connection for 10 to 120 s, so readings that are further apart can miss some.
+keeps a closed connection for 10 to 120 s, or until its client reuses the port. Where a reading may
+have missed some for either reason, it marks its figures as lower bounds.
 
 The failover table tells us which endpoints have refused connections, and which are ejected. The
 agent tells us which Services fail their clients.
@@ -24,6 +25,7 @@ from agent.diagnostics.top.failover import (
     refusing_endpoints,
     retryable_connections,
 )
+from agent.diagnostics.top.port_reuse import PortReuse
 from agent.diagnostics.top.reading import Reading
 from agent.diagnostics.top.statistics import Counts, Row, build_row
 from agent.linux import conntrack, sysctl
@@ -114,6 +116,7 @@ class ConnectionMeter:
                 seconds=traffic.seconds,
                 ejected=ejected.get(name, ()),
                 refusing=refusing[name],
+                lower_bounds=traffic.lower_bounds.get(name, ()),
             )
 
 
@@ -122,14 +125,18 @@ class _Traffic:
 
     Attributes:
         counts: The latest counts, by Service port and then by endpoint.
+        lower_bounds: ``Row.lower_bounds``, by Service port.
         seconds: The time between the last two dumps, or 0 after the first.
     """
 
     def __init__(self, family: Family) -> None:
         self.counts: dict[str, dict[conntrack.Address, Counts]] = {}
+        self.lower_bounds: dict[str, tuple[str, ...]] = {}
         self.seconds = 0.0
         self._family = family
+        self._port_reuse = PortReuse(family)
         self._dumped_at: float | None = None
+        self._finished_at = 0.0
         self._has_totals = False
         #: Maps each known connection to its seconds left if it was closed, or else to None. The key
         #: is a hash of its ``identity``, which takes a quarter of the memory.
@@ -140,10 +147,12 @@ class _Traffic:
         self._dumped_at = time.monotonic()
         for entry, state, left in conntrack.answered_dnat(self._family, destinations):
             self._known[self._key(entry)] = left if state in _CLOSED_STATES else None
+            self._port_reuse.add(entry, is_new=False)
         flows = conntrack.connections(
             self._family, "udp", dnat=True, replied=False, destinations=destinations
         )
         self._known |= {self._key(flow): None for flow in flows if flow.protocol == "udp"}
+        self._finished_at = time.monotonic()
 
     def update(
         self, services: Mapping[SocketAddress, str], destinations: Collection[SocketAddress] | None
@@ -156,20 +165,34 @@ class _Traffic:
         counts = defaultdict(lambda: defaultdict(Counts))
         service_at = functools.cache(functools.partial(_service_at, services))
 
-        def count_served(entry: ConntrackEntry, own: Counts, left: int | None) -> None:
+        pause = int(now - self._finished_at)  # each timer has run down by at least this much
+        expired = {state for state, timeout in _timeouts().items() if timeout < self.seconds}
+        undercounted = set()
+        self._port_reuse.begin_dump()
+
+        def count_served(entry: ConntrackEntry, service: str, state: str, left: int) -> None:
             key = self._key(entry)
+            if key in self._known:  # a dump can repeat entries while the table changes
+                return
+            is_closed = state in _CLOSED_STATES
+            self._known[key] = left if is_closed else None
+
             # A client may reuse a closed connection's port. The entry then reopens, or its timer
             # starts over. Its ID is no help, as the kernel tends to reuse that too.
             was_left = before.get(key, -1)
-            is_new = was_left is not None and (left is None or left > was_left)
-            self._known[key] = left
+            is_new = was_left is not None and (not is_closed or left > was_left - pause)
+            own = counts[service][entry.endpoint]
             own.new += is_new
             own.total += is_new or not self._has_totals
+            own.established += state == "established"
+
+            # If an entry like this one expires between two dumps, others may have come and gone.
+            is_short_lived = (state if is_closed else entry.protocol) in expired
+            if self._port_reuse.add(entry, is_new=is_new) or is_short_lived:
+                undercounted.add(service)
 
         for entry, state, left in conntrack.answered_dnat(self._family, destinations):
-            own = counts[service_at(entry.protocol, entry.destination)][entry.endpoint]
-            own.established += state == "established"
-            count_served(entry, own, left if state in _CLOSED_STATES else None)
+            count_served(entry, service_at(entry.protocol, entry.destination), state, left)
 
         replying = set(counts)
         for entry, is_evidence in _unanswered(self._family, destinations):
@@ -178,12 +201,18 @@ class _Traffic:
             own.unanswered += 1
             own.is_silent |= is_evidence
             if entry.protocol == "udp" and service not in replying:
-                count_served(entry, own, None)
+                count_served(entry, service, "", 0)
 
         for service in set(services.values()).intersection(self.counts):
             for endpoint, earlier in self.counts[service].items():
                 counts[service][endpoint].total += earlier.total
         self.counts, self._has_totals = dict(counts), True
+        self._finished_at = time.monotonic()
+
+        # A total never makes up for what it has missed. The first dump has no interval to miss.
+        self.lower_bounds = {name: ("total",) for name in self.lower_bounds if name in counts}
+        if self.seconds:
+            self.lower_bounds |= dict.fromkeys(undercounted, ("per_second", "total"))
 
     def _key(self, entry: ConntrackEntry) -> int:
         return hash(conntrack.identity(self._family, entry))
@@ -195,6 +224,11 @@ def _service_at(
     """Return the Service port that owns an address or node port, or an empty string."""
     ip, port = destination
     return services.get((protocol, ip, port)) or services.get((protocol, "", port), "")
+
+
+def _timeouts() -> dict[str, int]:
+    """Return conntrack's timeouts in seconds, for each TCP state and for ``udp``."""
+    return {**sysctl.tcp_timeouts(), "udp": sysctl.read_int(_UDP_TIMEOUT_SYSCTL) or 0}
 
 
 def _unanswered(
@@ -215,7 +249,7 @@ def _unanswered(
     if not before:
         return
 
-    timeouts = {**sysctl.tcp_timeouts(), "udp": sysctl.read_int(_UDP_TIMEOUT_SYSCTL) or 0}
+    timeouts = _timeouts()
     retryable = retryable_connections(family)
     time.sleep(_REPLY_WAIT_SECONDS)
     entries = [

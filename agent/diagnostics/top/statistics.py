@@ -54,6 +54,8 @@ class Row(msgspec.Struct, frozen=True):
         total: The number of those that conntrack held at the first reading, and all later ones.
         established: The number of currently established connections.
         unanswered: The number of connections awaiting their first reply.
+        lower_bounds: Which of ``per_second`` and ``total`` may be too low, here and in
+            ``endpoints``, because connections can have left conntrack between two readings.
     """
 
     family: str
@@ -65,6 +67,15 @@ class Row(msgspec.Struct, frozen=True):
     endpoints: tuple[EndpointRow, ...]
     unanswered: int = 0
     algorithm: Algorithm = Algorithm.RANDOM
+    lower_bounds: tuple[str, ...] = ()
+
+
+def format_served(per_second: float, total: int, lower_bounds: Container[str]) -> tuple[str, str]:
+    """Return the cells NEW/S and TOTAL, with ``≥`` before those in ``Row.lower_bounds``."""
+    rate_sign, total_sign = (
+        "≥" if name in lower_bounds else "" for name in ("per_second", "total")
+    )
+    return f"{rate_sign}{per_second:.1f}", f"{total_sign}{total}"
 
 
 def build_row(
@@ -75,6 +86,7 @@ def build_row(
     seconds: float,
     ejected: Iterable[str] = (),
     refusing: Container[str] = (),
+    lower_bounds: tuple[str, ...] = (),
 ) -> Row:
     """Return the row for a Service port.
 
@@ -85,6 +97,7 @@ def build_row(
         seconds: The time in which the new connections arrived. If it is 0, all rates are 0.
         ejected: The IPs of the port's ejected endpoints.
         refusing: The IPs of those that have recently refused a connection.
+        lower_bounds: As in ``Row``.
     """
     first = destinations[0]
     names = {name for each in destinations for name in each.all_endpoints}
@@ -118,6 +131,7 @@ def build_row(
         endpoints=endpoints,
         unanswered=sum(each.unanswered for each in endpoints),
         algorithm=first.algorithm,
+        lower_bounds=lower_bounds,
     )
 
 

@@ -7,6 +7,7 @@ is ``shop``. A *finding* is a problem that ``verify`` reports.
 import json
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -256,6 +257,17 @@ def test_top_sums_each_endpoint_over_the_nodes(cluster: ExecCluster) -> None:
         "  10.64.0.2:8080  1.0    25%    5      0    0",
     ]
     assert result.exit_code == 0
+
+
+def test_top_marks_a_sum_as_a_lower_bound_if_any_node_does(cluster: ExecCluster) -> None:
+    exact = connections(endpoint_row("10.64.0.1", 1.0, 10))
+    bounded = msgspec.structs.replace(exact, lower_bounds=("per_second", "total"))
+    cluster.reset([node_with_stats("a", bounded), node_with_stats("b", exact)], *web_objects())
+
+    first, *_, last = kubectl_onenth(cluster, "top", "svc/web").stdout.splitlines()
+
+    assert first == "shop/web: at least 2.0 new connections per second on all 2 nodes"
+    assert last.split()[:4] == ["10.64.0.1:8080", "≥2.0", "100%", "≥20"]
 
 
 def test_top_does_not_claim_that_a_headless_service_has_no_endpoints(cluster: ExecCluster) -> None:

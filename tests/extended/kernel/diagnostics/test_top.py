@@ -7,6 +7,7 @@ endpoints whose cluster IPs are ``VIPS``. No agent is running.
 import json
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from unittest import mock
 import pytest
 
 from agent.addresses import Family
+from agent.cli.top import lines
 from agent.diagnostics.readers.iptables import find_iptables_rules
 from agent.diagnostics.top.meter import ConnectionMeter
 from agent.linux.conntrack import ConntrackEntry, client_of, seconds_left
@@ -28,6 +30,16 @@ from tests.support.paths import ROOT
 
 def _rows_by_family(screen: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {row["family"]: row for row in screen["rows"]}
+
+
+def _meter(node: Node) -> ConnectionMeter:
+    reader = node.namespace.call(find_iptables_rules, node.backend, SubprocessRunner())
+    assert reader
+    return ConnectionMeter(reader, [Family.V4])
+
+
+def _call(node: Node, count: int) -> None:
+    assert node.testbed.connect(node.testbed.client, VIPS[0], 80, count=count).answered == count
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +66,7 @@ def test_top_counts_connections_by_endpoint(node: Node) -> None:
     [
         (("TIME_WAIT", 100), ("TIME_WAIT", 119), 2),
         (("TIME_WAIT", 100), ("ESTABLISHED", 90), 2),
-        (("TIME_WAIT", 100), ("TIME_WAIT", 98), 1),
+        (("TIME_WAIT", 100), ("TIME_WAIT", 40), 1),
         (("ESTABLISHED", 100), ("TIME_WAIT", 119), 1),
     ],
     ids=["closed again", "reopened", "still closed", "has just closed"],
@@ -63,9 +75,7 @@ def test_top_counts_a_connection_that_reuses_a_closed_ones_port(
     node: Node, before: tuple[str, int], after: tuple[str, int], total: int
 ) -> None:
     """Each conntrack entry is ``(TCP state, seconds until expiry)``."""
-    reader = node.namespace.call(find_iptables_rules, node.backend, SubprocessRunner())
-    assert reader
-    meter = ConnectionMeter(reader, [Family.V4])
+    meter = _meter(node)
     totals = []
     for state, left in (before, after):
         entry = f"-I -p tcp --state {state} -s 192.0.2.9 -d {VIPS[0]} --sport 1 --dport 80"
@@ -75,6 +85,41 @@ def test_top_counts_a_connection_that_reuses_a_closed_ones_port(
         totals += [row.total for row in node.namespace.call(meter.read).rows]
 
     assert totals == [1, total]
+
+
+def test_busy_client_marks_the_rate_for_one_reading_and_the_total_for_good(node: Node) -> None:
+    meter = _meter(node)
+    node.namespace.call(meter.start)
+    marks = []
+    for count in (100, 1500, 0):
+        _call(node, count)
+        marks += [row.lower_bounds for row in node.namespace.call(meter.read).rows]
+
+    assert marks == [(), ("per_second", "total"), ("total",)]
+
+
+def test_client_with_few_ports_marks_the_figures_in_the_table(node: Node) -> None:
+    meter = _meter(node)
+    for pod in node.testbed.pods[:2]:
+        entry = f"-I -p tcp --state TIME_WAIT -s 192.0.2.9 -d {VIPS[0]} --sport 1 --dport 80"
+        entry += f" --dst-nat {pod.ips[0]}:8080 -t 100 -u SEEN_REPLY"
+        node.namespace.run(["conntrack", "-F"])
+        node.namespace.run(["conntrack", *entry.split()])
+        reading = node.namespace.call(meter.read)
+
+    _, (line, _) = lines(reading, endpoints=False)
+    assert re.match(r"default/web:http +≥[\d.]+ +≥2 +0 ", line)
+
+
+def test_interval_that_outlasts_closed_connections_marks_the_figures(node: Node) -> None:
+    meter = _meter(node)
+    node.namespace.call(meter.start)
+    _call(node, 3)
+
+    with mock.patch("agent.linux.sysctl.tcp_timeouts", return_value={"time_wait": 0, "close": 0}):
+        (row,) = node.namespace.call(meter.read).rows
+
+    assert row.lower_bounds == ("per_second", "total")
 
 
 def test_top_shows_the_rate_of_new_connections(node: Node) -> None:
