@@ -102,6 +102,7 @@ def _row(reports: Sequence[_Report]) -> FailingRow:
         age=max(each.age for each in services),
         idle=services[0].idle,
         endpoints=first_named(truncate(ip) for each in services for ip in each.endpoints),
+        hint=truncate(services[0].hint) if all(each.hint for each in services) else "",
         nodes=sorted({node for node, _ in reports}),
     )
 

@@ -18,7 +18,13 @@ from agent.report.conditions import FailoverCondition
 from agent.report.health.agent_health import HealthState
 from agent.report.reporters.outages import Outages, Series
 from agent.report.reporters.outputs import Outputs
-from agent.report.status.document import QUIET_SECONDS, FailingService, rfc3339, worst_first
+from agent.report.status.document import (
+    POLICY_HINT,
+    QUIET_SECONDS,
+    FailingService,
+    rfc3339,
+    worst_first,
+)
 
 log = logs.get()
 
@@ -101,9 +107,10 @@ class FailureReporter:
             connections=outage.connections,
             since=outage.since,
         )
+        reason = f"{outage.reason}; {outage.hint}" if outage.hint else outage.reason
         note = (
             f"connections to {outage.port} through node {self._node}, and possibly others, started"
-            f" failing at {outage.since} ({outage.reason});"
+            f" failing at {outage.since} ({reason});"
             f" 'kubectl onenth explain svc/{failure.service.name} -n {failure.service.namespace}'"
             " looks for the cause"
         )
@@ -116,6 +123,8 @@ class FailureReporter:
         if failure.reason is Reason.UNALLOCATED_IP:
             service = failure.service.name or "*"
         idle = now - series.last
+        # Without a second client, a silent endpoint and a denied client look the same.
+        may_be_denied = failure.reason is Reason.UNANSWERED and len(series.clients) == 1
         return FailingService(
             service=service,
             target=failure.target or service,
@@ -128,4 +137,5 @@ class FailureReporter:
             until=rfc3339(self._health.wall() - idle) if idle > QUIET_SECONDS else "",
             clients=series.clients,
             endpoints=series.endpoints,
+            hint=POLICY_HINT if may_be_denied else "",
         )

@@ -152,6 +152,9 @@ class OtherNodes(msgspec.Struct, frozen=True, rename="camel"):
     unprotected: tuple[UnprotectedNodes, ...] = ()  # no address to probe; not counted above
 
 
+POLICY_HINT = "a NetworkPolicy may be the cause"
+
+
 class FailureCount(msgspec.Struct, frozen=True):
     """A Service port at which connections have failed for one reason, with no quiet minute between.
 
@@ -163,6 +166,7 @@ class FailureCount(msgspec.Struct, frozen=True):
         idle: The seconds since the latest failure.
         clients: Up to three of the latest clients.
         endpoints: Up to three endpoints that didn't reply.
+        hint: ``POLICY_HINT`` if they have ignored only one client, so they may well be healthy.
     """
 
     service: str
@@ -173,6 +177,7 @@ class FailureCount(msgspec.Struct, frozen=True):
     idle: int
     clients: tuple[str, ...] = ()
     endpoints: tuple[str, ...] = ()
+    hint: str = ""
 
     @property
     def is_harmless(self) -> bool:
@@ -183,7 +188,8 @@ class FailureCount(msgspec.Struct, frozen=True):
     def parties(self) -> str:
         """The clients and silent endpoints, such as ``from 10.1.0.5; no reply from 10.1.2.7``."""
         lists = ("from", self.clients), ("no reply from", self.endpoints)
-        return "; ".join(f"{label} {', '.join(names)}" for label, names in lists if names)
+        parts = [f"{label} {', '.join(names)}" for label, names in lists if names]
+        return "; ".join(filter(None, (*parts, self.hint)))
 
 
 class FailingService(FailureCount, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.report.status.document import FailingService
+from agent.report.status.document import POLICY_HINT, FailingService
 from kubectl_onenth.terminal import Terminal
 from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
@@ -89,6 +89,14 @@ def test_clients_are_shown_as_pods_where_possible(cluster, command):
     output = kubectl_onenth(cluster, command).stdout
 
     assert "\n  from shop/cart-1, 192.0.2.7; no reply from 10.1.2.9\n" in output
+
+
+@pytest.mark.parametrize("other_hint", [POLICY_HINT, ""])
+def test_network_policy_is_suspected_only_if_every_node_suspects_it(cluster, other_hint):
+    first, other = (failing("shop/web", "unanswered", hint=h) for h in (POLICY_HINT, other_hint))
+    cluster.reset([node("a", first), node("b", other)])
+
+    assert ("NetworkPolicy" in kubectl_onenth(cluster, "status").stdout) is bool(other_hint)
 
 
 def test_top_looks_up_clients_once_for_several_refreshes(cluster, monkeypatch):

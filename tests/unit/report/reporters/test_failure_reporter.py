@@ -65,6 +65,25 @@ def test_status_says_since_when_a_service_has_been_failing(harness: Harness) -> 
     assert f"default/web 80/TCP: refused, 5 since {since}, last 3 s ago" in harness.text()
 
 
+@pytest.mark.parametrize(
+    ("reason", "clients", "is_suspected"),
+    [
+        (Reason.UNANSWERED, ["10.1.0.5", "10.1.0.5"], True),
+        (Reason.UNANSWERED, ["10.1.0.5", "10.1.0.6"], False),
+        (Reason.NO_ENDPOINTS, ["10.1.0.5"], False),
+    ],
+)
+def test_network_policy_is_suspected_only_if_a_single_client_is_ignored(
+    harness: Harness, reason: Reason, clients: list[str], *, is_suspected: bool
+) -> None:
+    for client in clients:
+        harness.fail(dataclasses.replace(failure(reason=reason), clients=(client,)))
+
+    (row,) = harness.status.without_clients().failing_services
+    assert bool(row.hint) is is_suspected
+    assert ("a NetworkPolicy may be the cause" in harness.text()) is is_suspected
+
+
 def test_quiet_minute_ends_an_outage_but_not_its_series(harness: Harness) -> None:
     harness.fail(failure(), seconds=20)
     harness.now += 61
