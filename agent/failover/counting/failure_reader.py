@@ -138,17 +138,23 @@ class FailureReader(Worker):
         """Yield a tally's increases, without the clients that the source ranges deny anyway."""
         increases = self._advance(sets.TALLIES[reason], readings)
         by_client = self._advance(sets.CLIENTS[reason], readings)
-        clients_of = latest_clients(readings[sets.CLIENTS[reason]])
+        recorded = readings[sets.CLIENTS[reason]]
+        clients_of = latest_clients(recorded)
         is_untranslated = reason in {Reason.NO_ENDPOINTS, Reason.NO_LOCAL_ENDPOINTS}
         for address, increase in increases.items():
             clients = clients_of.get(address, [])
             port = self._port_at(address) if is_untranslated else None
-            if port and port.source_ranges and address[0] in port.load_balancer_ips:
-                clients = _allowed(clients, port.source_ranges)
-                allowed = sum(by_client.get((*address, ip), 0) for ip in clients)
-                yield Count(address, allowed, clients)
-            else:
+            if not (port and port.source_ranges and address[0] in port.load_balancer_ips):
                 yield Count(address, increase, clients)
+                continue
+
+            allowed = _allowed(clients, port.source_ranges)
+            connections = sum(by_client.get((*address, ip), 0) for ip in allowed)
+            # If other addresses' clients have left no room, nothing says that the rest was denied.
+            if len(recorded) - len(clients) >= sets.MAX_CLIENTS // 2:
+                unrecorded = increase - sum(by_client.get((*address, ip), 0) for ip in clients)
+                connections += max(unrecorded, 0)
+            yield Count(address, connections, allowed)
 
     def _misdirected(self, readings: dict[str, Elements]) -> Iterator[tuple[Failure, int]]:
         """Yield the new calls to addresses that no Service has, unless one has been added since."""

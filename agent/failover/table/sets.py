@@ -120,6 +120,7 @@ INVALID_OTHER = DynamicSet("invalid-other", INVALID_TCP.seconds)
 TALLIES = {each: f"tally-{each}".replace("_", "-") for each in (*OUTAGE_REASONS, Reason.RECOVERED)}
 #: The sets that hold some of each tally's clients.
 CLIENTS = {each: f"clients-{each}".replace("_", "-") for each in TALLIES}
+MAX_CLIENTS = 4096  # the size of each
 MISDIRECTED = "clients-misdirected"
 HAS_ANSWERED = "has-answered"
 
