@@ -178,6 +178,9 @@ EJECT_CONNECTION = 1.2
 #: A one-byte round trip on an open connection with ``--failover eject``. Every packet of every
 #: connection to a Service incurs this overhead.
 EJECT_ROUND_TRIP = 1.1
+#: A DNS query from a new socket and its answer, with ``--failover eject``. The rules track both, so
+#: that a client can skip a silent DNS pod, and ``status`` can name it.
+EJECT_DNS_QUERY = 1.3
 #: A first sync or one change. After writing the Service rules, the agent also has to update the
 #: lists of endpoints that retries can be sent to.
 FAILOVER_SYNC = 1.5

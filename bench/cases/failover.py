@@ -1,4 +1,4 @@
-"""Measure the overhead of failover on TCP connections, syncs and the agent's memory.
+"""Measure the overhead of failover on TCP connections, DNS queries, syncs and the agent's memory.
 
 The failover *level* selects what the agent does about failures. ``none`` does nothing, and is the
 baseline. ``retry`` retries failed connection attempts on another endpoint. ``eject`` also stops
@@ -12,9 +12,10 @@ import io
 from collections.abc import Iterator
 
 from agent import logs
+from agent.proxy.cluster.objects import Kind
 from agent.proxy.state.model import FailoverLevel
 from bench import limits
-from bench.harness import changes
+from bench.harness import changes, objects
 from bench.harness.daemon import Cluster, resident
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
@@ -43,6 +44,7 @@ def measure(scale: Scale) -> Iterator[Figure]:
     for mode in ("nftables", "iptables"):
         yield from _connections(scale, mode)
         yield _round_trip(scale, mode)
+        yield _dns_query(scale, mode)
         yield from _syncs(scale, mode)
     yield _memory(scale)
 
@@ -85,6 +87,19 @@ def _round_trip(scale: Scale, mode: str) -> Figure:
     )
     name = f"round trip on an open connection, {mode} mode"
     return compared(name, rounds, (_EJECT, _NONE), limit=limits.EJECT_ROUND_TRIP, unit="us")
+
+
+def _dns_query(scale: Scale, mode: str) -> Figure:
+    lines = map(changes.watch_line, objects.dns_objects())
+    rounds = connection_rounds(
+        lambda stack: {level: VariantNode(stack, mode, level) for level in (_NONE, _EJECT)},
+        services=_FEW_SERVICES,
+        endpoints=scale.endpoints,
+        sample=Pods.query,
+        events=list(zip((Kind.SERVICE, Kind.SLICE), lines, strict=True)),
+    )
+    name = f"DNS query, {mode} mode"
+    return compared(name, rounds, (_EJECT, _NONE), limit=limits.EJECT_DNS_QUERY, unit="us")
 
 
 def _syncs(scale: Scale, mode: str) -> Iterator[Figure]:

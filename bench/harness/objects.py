@@ -33,6 +33,9 @@ NAMESPACES = 40
 WORKERS = 100
 #: The port and targetPort of every Service.
 PORT, TARGET_PORT = 80, 8080
+#: The addresses of ``dns_objects``, which no numbered Service or pod has.
+DNS_IP, DNS_PORT = "10.64.255.53", 53
+DNS_ENDPOINTS = "10.191.0.1", "10.191.0.2"
 
 #: Cluster IPs start at .2, because a real API server assigns .1 to the ``kubernetes`` Service.
 _FIRST_IP = ipaddress.IPv4Address("10.64.0.2")
@@ -114,6 +117,18 @@ def endpoint_slice(
     endpoints = [_endpoint(service_name, namespace(number), pod) for pod in pods]
     ports = [{"name": "http", "port": TARGET_PORT, "protocol": protocol}]
     return builders.endpoint_slice(service_name, *endpoints, ports=ports) | {"metadata": meta}
+
+
+def dns_objects() -> tuple[Object, Object]:
+    """Return a Service like kube-dns, with UDP and TCP port 53, and a slice with two endpoints."""
+    names = {"dns": "UDP", "dns-tcp": "TCP"}
+    ports = [builders.port(DNS_PORT, name=n, protocol=p, target=DNS_PORT) for n, p in names.items()]
+    targets = [{"name": n, "port": DNS_PORT, "protocol": p} for n, p in names.items()]
+    endpoints = (builders.endpoint(ip, "worker-0") for ip in DNS_ENDPOINTS)
+    return (
+        builders.service("kube-dns", DNS_IP, ports=ports),
+        builders.endpoint_slice("kube-dns", *endpoints, ports=targets),
+    )
 
 
 def pods_of(number: int, endpoints: int) -> range:

@@ -1,4 +1,4 @@
-"""Simulated pods that send TCP traffic through a node's Service rules.
+"""Simulated pods that send TCP and DNS traffic through a node's Service rules.
 
 One network namespace is the client pod. Another stands in for every endpoint in the cluster, by
 treating all endpoint IPs as local. Each is connected to the node's namespace by a veth pair.
@@ -6,6 +6,7 @@ treating all endpoint IPs as local. Each is connected to the node's namespace by
 
 import contextlib
 import gc
+import itertools
 import select
 import socket
 import time
@@ -20,6 +21,9 @@ _GATEWAY = "192.0.2.1"
 _ENDPOINT_CIDR = "10.128.0.0/10"
 _CLIENT_IP = "10.255.0.2"
 _BRIDGE_IP = "10.255.0.1"
+#: A DNS query for the address of "web". The server just echoes it.
+_QUERY = bytes.fromhex("0001 0100 0001 0000 0000 0000 03776562 00 0001 0001")
+_FIRST_QUERY_PORT = 1024
 
 
 class Pods(contextlib.ExitStack):
@@ -31,6 +35,7 @@ class Pods(contextlib.ExitStack):
         self._client = Namespace(owned_name("client"))
         self._endpoints = Namespace(owned_name("endpoints"))
         self._listener: socket.socket
+        self._query_ports = itertools.count(_FIRST_QUERY_PORT)
 
     def __enter__(self) -> Self:
         try:
@@ -86,6 +91,17 @@ class Pods(contextlib.ExitStack):
         """
         return self._client.call(self._exchange, addresses[0], len(addresses))
 
+    def query(self, addresses: Sequence[str]) -> float:
+        """Return the mean CPU seconds of a DNS query from a new socket, and its answer.
+
+        This sends ``len(addresses)`` queries to the Service in ``objects.dns_objects``, so that it
+        can be used interchangeably with ``connect``.
+        """
+        with self._endpoints.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as server:
+            server.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
+            server.bind(("", objects.DNS_PORT))
+            return self._client.call(self._query, server, len(addresses))
+
     def call(self, addresses: Sequence[str]) -> None:
         """Send a SYN to each cluster IP, without waiting for a reply."""
         self._client.call(self._send_syns, addresses)
@@ -116,6 +132,21 @@ class Pods(contextlib.ExitStack):
                 server.send(server.recv(1))
                 client.recv(1)
             return (time.thread_time() - started) / round_trips
+
+    def _query(self, server: socket.socket, count: int) -> float:
+        started = time.thread_time()
+        for _ in range(count):
+            with socket.socket(type=socket.SOCK_DGRAM) as client:
+                # A random port could still have a conntrack entry, and so skip the Service rules.
+                client.bind(("", next(self._query_ports)))
+                client.connect((objects.DNS_IP, objects.DNS_PORT))
+                client.send(_QUERY)
+
+                # Passing IP_PKTINFO back makes the answer come from the endpoint that was asked.
+                query, packet_info, _, source = server.recvmsg(len(_QUERY), socket.CMSG_SPACE(12))
+                server.sendmsg([query], packet_info, 0, source)
+                client.recv(len(_QUERY))
+        return (time.thread_time() - started) / count
 
     def _connect(self, addresses: Sequence[str]) -> float:
         gc.disable()

@@ -95,6 +95,7 @@ def connection_rounds[Variant](
     services: int,
     endpoints: int,
     sample: Callable[[Pods, Sequence[str]], float] = Pods.connect,
+    events: Sequence[changes.Line] = (),
 ) -> list[dict[Variant, float]]:
     """Send traffic through each variant's node, and return the rounds, excluding warm-up.
 
@@ -105,6 +106,7 @@ def connection_rounds[Variant](
         endpoints: The number of endpoints per Service.
         sample: The ``Pods`` method that sends and times the traffic. The default measures the CPU
             seconds per new connection.
+        events: Watch events that add other objects to the generated cluster.
     """
     targets = min(services, _MAX_TARGET_SERVICES)
     addresses = [objects.cluster_ip(number % targets) for number in range(_BATCH_SIZE)]
@@ -114,6 +116,7 @@ def connection_rounds[Variant](
             batches = {}
             for variant, node in new_nodes(stack).items():
                 node.first_sync(services, endpoints)
+                node.change(events)
                 pods = stack.enter_context(Pods(node.testbed.namespace))
                 batches[variant] = functools.partial(sample, pods, addresses)
             rounds += [one_round(turn, batches) for turn in range(_CONNECTION_ROUNDS)][_WARMUP:]
