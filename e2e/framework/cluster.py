@@ -80,10 +80,15 @@ class Cluster:
             ips[family] = tokens[tokens.index("src") + 1]
         return Host("this machine", ips, python=sys.executable)
 
-    def workload(self, name: str, replicas: int, nodes: Sequence[Host]) -> Workload:
-        """Start echo servers, spread over ``nodes``, and wait until they are ready."""
+    def workload(
+        self, name: str, replicas: int, nodes: Sequence[Host], image: str = ""
+    ) -> Workload:
+        """Start echo servers, spread over ``nodes``, and wait until they are ready.
+
+        ``image`` must be based on the agent's, which is the default.
+        """
         names = [node.name for node in nodes]
-        deployment = deployment_object(name, replicas, nodes=names, image=self.image)
+        deployment = deployment_object(name, replicas, nodes=names, image=image or self.image)
         self.kubectl.apply([deployment])
         workload = Workload(self.kubectl, name, f"app={name}")
         workload.wait_ready(replicas)
