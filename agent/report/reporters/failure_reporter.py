@@ -50,7 +50,9 @@ class FailureReporter:
         if not isinstance(event, events.FailuresCounted):
             return
         self._invalid[event.family] = event.invalid_flows
-        for failure, series in self._outages.add(event.counts).items():
+        ejected = self._out.conditions.cases(FailoverCondition.NODES_EJECTED, None)
+        lasting = self._outages.add(event.counts, during_ejection=bool(ejected))
+        for failure, series in lasting.items():
             if failure.service.name and failure.reason in OUTAGE_REASONS:
                 self._announce(failure, self._describe(failure, series))
 
@@ -123,8 +125,9 @@ class FailureReporter:
         if failure.reason is Reason.UNALLOCATED_IP:
             service = failure.service.name or "*"
         idle = now - series.last
-        # Without a second client, a silent endpoint and a denied client look the same.
-        may_be_denied = failure.reason is Reason.UNANSWERED and len(series.clients) == 1
+        # Without a second client or a dead node, a silent endpoint and a denied client look alike.
+        is_only_evidence = len(series.clients) == 1 and not series.overlaps_ejection
+        may_be_denied = failure.reason is Reason.UNANSWERED and is_only_evidence
         return FailingService(
             service=service,
             target=failure.target or service,

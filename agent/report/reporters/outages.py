@@ -44,7 +44,10 @@ type _Quota = tuple[str | None, Reason | None]
 
 @dataclass
 class Series:
-    """The ``total`` of a series, and its latest outage, which has had ``count`` failures."""
+    """The ``total`` of a series, and its latest outage, which has had ``count`` failures.
+
+    ``overlaps_ejection`` says whether any of those happened while a node was ejected.
+    """
 
     since: float
     last: float
@@ -52,6 +55,7 @@ class Series:
     total: int = 0
     clients: tuple[str, ...] = ()
     endpoints: tuple[str, ...] = ()
+    overlaps_ejection: bool = False
 
     @property
     def is_lasting(self) -> bool:
@@ -73,7 +77,7 @@ class Outages:
         self._sizes: Counter[_Quota] = Counter()  # series per quota
         self._history: list[tuple[Failure, Series]] = []
 
-    def add(self, counts: Mapping[Failure, int]) -> dict[Failure, Series]:
+    def add(self, counts: Mapping[Failure, int], *, during_ejection: bool) -> dict[Failure, Series]:
         """Record new failures, and return the outages that have just become lasting ones."""
         now = self._clock()
         known = len(self._history)
@@ -95,6 +99,7 @@ class Outages:
             series.total += count
             series.clients = first_named((*failure.clients, *series.clients))
             series.endpoints = first_named((*failure.endpoints, *series.endpoints))
+            series.overlaps_ejection |= during_ejection
             self.totals[key.reason] += count
             if series.is_lasting and not was_lasting:
                 lasting[key] = series

@@ -7,6 +7,7 @@ import pytest
 from agent.addresses import Family
 from agent.cli.status import as_text
 from agent.proxy.cluster.objects import Key
+from agent.proxy.state.ejection import Ejection, NodeState
 from agent.proxy.state.failures import (
     MISDIRECTED_REASONS,
     OUTAGE_REASONS,
@@ -15,7 +16,7 @@ from agent.proxy.state.failures import (
     Reason,
 )
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import FailoverChecked, FailuresCounted
+from agent.proxy.sync.events import FailoverChecked, FailuresCounted, NodesProbed
 from agent.report.status.document import rfc3339
 from tests.support import decoded
 from tests.support.report.reporting_harness import ReportingHarness
@@ -82,6 +83,16 @@ def test_network_policy_is_suspected_only_if_a_single_client_is_ignored(
     (row,) = harness.status.without_clients().failing_services
     assert bool(row.hint) is is_suspected
     assert ("a NetworkPolicy may be the cause" in harness.text()) is is_suspected
+
+
+def test_network_policy_is_not_suspected_of_what_failed_while_a_node_was_ejected(
+    harness: Harness,
+) -> None:
+    harness.publish(NodesProbed({"b": NodeState.EJECTED}, Ejection()))
+    harness.fail(dataclasses.replace(failure(reason=Reason.UNANSWERED), clients=("10.1.0.5",)))
+    harness.publish(NodesProbed({"b": NodeState.ANSWERING}, Ejection()))
+
+    assert [row.hint for row in harness.status.failing_services] == [""]
 
 
 def test_quiet_minute_ends_an_outage_but_not_its_series(harness: Harness) -> None:
