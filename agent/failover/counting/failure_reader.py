@@ -4,6 +4,7 @@
 """
 
 import dataclasses
+import functools
 import itertools
 import socket
 import time
@@ -12,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from agent.addresses import Family, bracketed, contains
 from agent.failover.counting.handovers import Handovers
-from agent.failover.counting.tally import Count, Elements, Silences, Tally, latest_clients
+from agent.failover.counting.tally import DNS, TCP, Count, Elements, Silences, Tally, latest_clients
 from agent.failover.table import sets
 from agent.failover.table.sets import SetKey
 from agent.linux.netlink import PersistentSocket
@@ -34,6 +35,7 @@ _EVENT_INTERVAL_SECONDS = 0.01
 #: How many comparisons of a client with a source range one address may take in a reading.
 _MAX_RANGE_CHECKS = 50_000
 _PROTOCOLS: dict[object, str] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+_PATIENCE = {sets.TCP_SILENCES: TCP, sets.DNS_SILENCES: DNS}
 
 
 class FailureReader(Worker):
@@ -66,7 +68,7 @@ class FailureReader(Worker):
         self._socket = PersistentSocket()
         self._handle: int | None = None  # of the table that ``_tallies`` are about
         self._tallies: defaultdict[str, Tally] = defaultdict(Tally)  # by the name of the set
-        self._silences = Silences()
+        self._silences: dict[sets.SilenceSets, Silences] = {}
 
     def stop(self) -> None:
         """Stop the thread, and close its socket."""
@@ -81,7 +83,7 @@ class FailureReader(Worker):
         if handle != self._handle:
             self._handle = handle
             self._tallies.clear()
-            self._silences = Silences()
+            self._silences = {names: Silences(each) for names, each in _PATIENCE.items()}
 
         # Read everything before advancing a tally, so that a failed read loses no count.
         readings = self._read_all()
@@ -98,12 +100,13 @@ class FailureReader(Worker):
     def _read_all(self) -> dict[str, Elements]:
         """Read the tallies and their clients, and return them by the name of the set."""
         readings = {sets.MISDIRECTED: self._read(sets.MISDIRECTED, str, int, bytes, str)}
+        for names in _PATIENCE:
+            readings[names.clients] = self._read(names.clients, str, int, str, str)
+            readings[names.tally] = self._read(names.tally, str, int, str)
+        readings[sets.RECOVERED_LATE] = self._read(sets.RECOVERED_LATE, str, int, bytes)
         for reason, tally in sets.TALLIES.items():
-            clients = sets.CLIENTS[reason]
-            if reason is Reason.UNANSWERED:
-                readings[clients] = self._read(clients, str, int, str, str)
-                readings[tally] = self._read(tally, str, int, str)
-            else:
+            if reason is not Reason.UNANSWERED:
+                clients = sets.CLIENTS[reason]
                 found = readings[tally] = self._read(tally, str, int, bytes)
                 readings[clients] = self._read(clients, str, int, bytes, str) if found else {}
         return readings
@@ -115,14 +118,7 @@ class FailureReader(Worker):
             for reason in sets.TALLIES
             if reason is not Reason.UNANSWERED
         }
-        silences = self._silences.advance(
-            readings[sets.TALLIES[Reason.UNANSWERED]],
-            readings[sets.CLIENTS[Reason.UNANSWERED]],
-            recovered={each.address: each.connections for each in counts[Reason.RECOVERED]},
-            answered=self._answered,
-            now=time.monotonic(),
-        )
-        counts[Reason.UNANSWERED] = list(silences)
+        counts[Reason.UNANSWERED] = list(self._unanswered(readings))
 
         silent = {each.address: each.endpoints for each in counts[Reason.UNANSWERED]}
         counts[Reason.RECOVERED] = [
@@ -133,6 +129,17 @@ class FailureReader(Worker):
             for count in group:
                 if count.connections and (failure := self._failure_at(count, reason)):
                     yield failure, count.connections
+
+    def _unanswered(self, readings: dict[str, Elements]) -> Iterator[Count]:
+        recovered = self._advance(sets.RECOVERED_LATE, readings)
+        for names, silences in self._silences.items():
+            yield from silences.advance(
+                readings[names.tally],
+                readings[names.clients],
+                recovered=recovered,
+                answered=functools.partial(self._answered, names.has_answered),
+                now=time.monotonic(),
+            )
 
     def _counts(self, reason: Reason, readings: dict[str, Elements]) -> Iterator[Count]:
         """Yield a tally's increases, without the clients that the source ranges deny anyway."""
@@ -199,8 +206,8 @@ class FailureReader(Worker):
         details = port.name, first_named(count.clients), first_named(count.endpoints)
         return Failure(port.service, f"{port.port}/{port.protocol.upper()}", reason, *details)
 
-    def _answered(self, keys: Sequence[SetKey]) -> Collection[SetKey]:
-        has_answered = NftSet(self._family, FAILOVER_TABLE, sets.HAS_ANSWERED, (str, int, str))
+    def _answered(self, name: str, keys: Sequence[SetKey]) -> Collection[SetKey]:
+        has_answered = NftSet(self._family, FAILOVER_TABLE, name, (str, int, str))
         with self._socket as sock:
             return has_answered.expirations(sock, keys)
 

@@ -4,6 +4,7 @@ A *tally* is a set in which the rules count each destination's failed connection
 expire and come back, so their counters can start over between two readings.
 """
 
+import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -19,7 +20,26 @@ type Elements = Mapping[SetKey, tuple[int, float]]
 _MAX_JITTER_SECONDS = 1.5
 #: A dump can miss an element, so it only counts as deleted if it is missing from more than these.
 _MAX_MISSES = 2
-_TCP = 6
+
+
+class Patience(NamedTuple):
+    """When a protocol's requests count as unanswered.
+
+    Attributes:
+        protocol: The IP protocol number.
+        readings: How many more readings their endpoint has to stay silent for.
+        requests: How many of them it has to have ignored in a row.
+    """
+
+    protocol: int
+    readings: int
+    requests: int
+
+
+TCP = Patience(socket.IPPROTO_TCP, readings=1, requests=1)
+#: A resolver can take seconds to hear from its upstream servers, and may drop some queries. One
+#: lookup sends up to four, for two address families and a retry.
+DNS = Patience(socket.IPPROTO_UDP, readings=2, requests=5)
 
 
 class Count(NamedTuple):
@@ -36,17 +56,18 @@ class _Reading(NamedTuple):
     reported: int = 0
     expires_at: float = 0.0
     misses: int = 0
+    pending: tuple[int, ...] = ()  # the latest counts, whose requests may still get a reply
 
 
 class Tally:
     """Remembers the last reading of each element.
 
-    With ``awaits_reply``, the elements count handshakes since an endpoint's last reply, which
-    deletes its element. Those handshakes have only failed if it is still there at the next reading.
+    With ``patience``, the elements count requests since an endpoint's last reply, which deletes its
+    element. Those requests have only failed if it is still there at a later reading.
     """
 
-    def __init__(self, *, awaits_reply: bool = False) -> None:
-        self._awaits_reply = awaits_reply
+    def __init__(self, patience: Patience | None = None) -> None:
+        self._patience = patience
         self._last: dict[SetKey, _Reading] = {}
 
     def advance(self, elements: Elements, now: float) -> dict[SetKey, int]:
@@ -63,17 +84,24 @@ class Tally:
             last = before.get(key)
             if last is None or self._has_started_over(last, count, expires_at, now):
                 last = _Reading()
-            failed = last.packets if self._awaits_reply else count
-            self._last[key] = _Reading(count, failed, expires_at)
+            failed, pending = self._settle((*last.pending, count))
+            self._last[key] = _Reading(count, failed, expires_at, pending=pending)
             if failed > last.reported:
                 increases[key] = failed - last.reported
         return increases
+
+    def _settle(self, counts: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
+        """Split an element's latest counts into the one that has failed, and the pending ones."""
+        if self._patience and len(counts) <= self._patience.readings:
+            return 0, counts
+        is_enough = not self._patience or counts[0] >= self._patience.requests
+        return counts[0] if is_enough else 0, counts[1:]
 
     def _has_started_over(self, last: _Reading, count: int, expires_at: float, now: float) -> bool:
         if count < last.packets:
             return True
         has_moved = abs(expires_at - last.expires_at) > _MAX_JITTER_SECONDS
-        if self._awaits_reply:  # no rule refreshes these elements
+        if self._patience:  # no rule refreshes these elements
             return has_moved
         # In the other tallies, a refresh also raises the count.
         return has_moved and count == last.packets and last.expires_at <= now
@@ -87,7 +115,7 @@ def latest_clients(clients: Elements) -> dict[SetKey, list[str]]:
 
 
 class Silences:
-    """Decides which unanswered handshakes have failed because of their endpoint.
+    """Decides which unanswered handshakes or DNS queries have failed because of their endpoint.
 
     That leaves out those that a retry saved, and those of a client that is *shut out* of the
     destination, as by a NetworkPolicy. An endpoint's tally starts over when it replies to anyone,
@@ -95,8 +123,9 @@ class Silences:
     higher one, the endpoint has served others while ignoring this client.
     """
 
-    def __init__(self) -> None:
-        self._tally = Tally(awaits_reply=True)
+    def __init__(self, patience: Patience) -> None:
+        self._protocol = patience.protocol
+        self._tally = Tally(patience)
         self._waiting: Collection[SetKey] = ()
         self._recovered: Counter[SetKey] = Counter()  # in the last reading, and not deducted yet
 
@@ -114,7 +143,7 @@ class Silences:
         Args:
             elements: The tally, by destination IP, port and endpoint IP.
             clients: Its clients, which must have been read first.
-            recovered: The new handshakes that succeeded after a retry, by ``Count.address``.
+            recovered: The new handshakes that a retry saved after a timeout, by ``Count.address``.
             answered: Returns those of the tally's keys whose endpoint has replied recently.
             now: The monotonic time.
         """
@@ -130,7 +159,7 @@ class Silences:
         for key, increase in self._tally.advance(elements, now).items():
             victims = [ip for ip in clients_of.get(key, ()) if (*key[:2], ip) not in shut_out]
             if victims or key not in clients_of:
-                silent.append(Count((*key[:2], _TCP), increase, victims, [str(key[2])]))
+                silent.append(Count((*key[:2], self._protocol), increase, victims, [str(key[2])]))
 
         # A retry succeeds before the reading that would report its handshake, or the one before.
         earlier, self._recovered = self._recovered, Counter(recovered)

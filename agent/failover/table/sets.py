@@ -122,7 +122,19 @@ TALLIES = {each: f"tally-{each}".replace("_", "-") for each in (*OUTAGE_REASONS,
 CLIENTS = {each: f"clients-{each}".replace("_", "-") for each in TALLIES}
 MAX_CLIENTS = 4096  # the size of each
 MISDIRECTED = "clients-misdirected"
-HAS_ANSWERED = "has-answered"
+RECOVERED_LATE = "tally-recovered-late"
+
+
+class SilenceSets(NamedTuple):
+    """The names of the sets that tell which endpoints ignore which clients."""
+
+    tally: str
+    clients: str
+    has_answered: str
+
+
+TCP_SILENCES = SilenceSets(TALLIES[Reason.UNANSWERED], CLIENTS[Reason.UNANSWERED], "has-answered")
+DNS_SILENCES = SilenceSets(*(f"{name}-dns" for name in TCP_SILENCES))
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.

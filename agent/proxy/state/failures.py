@@ -19,7 +19,7 @@ class Reason(enum.StrEnum):
     NO_LOCAL_ENDPOINTS = "no_local_endpoints"
     #: The client got an RST or an ICMP error.
     REFUSED = "refused"
-    #: An endpoint replied to no client's SYN for several seconds, and no retry succeeded.
+    #: An endpoint replied to no client's SYN or DNS query for seconds, and no retry succeeded.
     UNANSWERED = "unanswered"
     #: The Service has the cluster IP, but not the port.
     WRONG_PORT = "wrong_port"

@@ -138,8 +138,9 @@ spec:
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthservicefailing
         - alert: OnenthConnectionsRetried
           # The threshold is one connection per minute. Only connections that succeed on a retry are
-          # counted, so clients that a NetworkPolicy denies can't trigger the alert. Without a
-          # Service's name, the threshold applies to each node, or any large cluster would reach it.
+          # counted, so clients that a NetworkPolicy denies can't trigger the alert. A skip causes a
+          # retry too. Without a Service's name, the threshold applies to each node, or any large
+          # cluster would reach it.
           expr: >-
             sum by (service_namespace, service_name, service_port, reason)
             (increase(onenth_service_failures_total{job="onenth",reason="recovered",service_name!=""}[5m])) >= 5

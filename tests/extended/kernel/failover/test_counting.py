@@ -16,6 +16,7 @@ import pytest
 
 from agent.diagnostics.testbed.testbed import NODE_IPS
 from agent.failover.packets import ACK, SYN, tcp_segment
+from agent.failover.table.sets import MAX_CLIENTS
 from tests.support import objects
 from tests.support.failover.endpoints import (
     PENDING,
@@ -40,6 +41,8 @@ from tests.support.wait import DEADLINE, until
 
 METRIC = "onenth_service_failures_total"
 COUNT = 20
+#: A DNS query for the root's address.
+QUERY = bytes.fromhex("0001 0100 0001 0000 0000 0000 00 0001 0001")
 FAMILIES = ({"family": V4}, {"family": V6})
 
 
@@ -70,6 +73,16 @@ class CountingCluster(FailoverCluster):
             endpoint.die()
         return endpoints
 
+    def off_link(self, family: int) -> Endpoint:
+        """Return an endpoint that the node looks for on a link where nothing has its IP."""
+        (endpoint,) = self.endpoints(1, family)
+        link = (
+            self.node.run(["ip", "route", "get", endpoint.ip]).stdout.split(" dev ")[1].split()[0]
+        )
+        unused = f"{('10.64.9.', 'fd00:10:64:9::')[family]}{next(self._namespace_numbers) + 1}"
+        self.node.ip(f"route add {unused} dev {link}")
+        return Endpoint(unused, endpoint.namespace, endpoint.node)
+
     def counts(self, service: Service) -> dict[str, float]:
         """Return a Service's series by reason, with a prefix for UDP, as in ``UDP refused``."""
         counts = {}
@@ -95,6 +108,24 @@ class CountingCluster(FailoverCluster):
         sentinel = self.service(self._silent[family])
         with self.connect(sentinel, 1):
             until(lambda: self.counts(sentinel), what=self.agent.recent_log, min_pause=1)
+
+    def query(
+        self, service: Service, client: str = "pod", payload: bytes = QUERY, **options: Any
+    ) -> None:
+        """Send ``COUNT`` datagrams from different ports, without waiting for replies."""
+        with self.connect(service, COUNT, f"{client} cluster-ip", udp=True, **options) as clients:
+            for sock in clients.sockets:
+                sock.send(payload)
+
+    def reported_for_dns(self, service: Service) -> dict[str, float]:
+        """Like ``reported``, but wait for the three readings that a DNS query needs at most."""
+        self._wait_for_silence(service.family)
+        return self.reported(service)
+
+    def hint(self, service: Service) -> str:
+        rows = self.status()["failingServices"]
+        (row,) = (row for row in rows if row["service"] == f"{service.namespace}/{service.name}")
+        return str(row["hint"])
 
     def call(self, service: Service, seconds: float, timeout: float = 0.3) -> Counter[str]:
         """Make one connection after another for a while, and count their outcomes."""
@@ -231,6 +262,48 @@ def silence_of_one_endpoint_is_counted_if_no_retry_helps(
         until(lambda: clients.wait(0.3)[good.ip] == COUNT / 2)
 
     assert cluster.reported(service) == {"unanswered": COUNT / 2}
+
+
+@scenario(*FAMILIES)
+def late_errors_about_a_dead_neighbor_are_no_refusals(
+    cluster: CountingCluster, family: int
+) -> None:
+    dead, good = cluster.off_link(family), *cluster.endpoints(1, family)
+    service = cluster.service([dead, good], algorithm="round-robin")
+    assert cluster.outcomes(service, 2) == {good.ip: 2}
+
+    assert cluster.reported(service) == {"recovered": 1}
+
+
+@scenario(*({"family": f, "client": client} for f in (V4, V6) for client in ("pod", "host")))
+def silence_of_a_dns_endpoint_is_counted(
+    cluster: CountingCluster, family: int, client: str
+) -> None:
+    service = cluster.service(cluster.silent(1, family), port=53)
+    cluster.query(service, client)
+
+    assert cluster.reported_for_dns(service) == {"UDP unanswered": COUNT}
+    assert cluster.hint(service) == "a NetworkPolicy may be the cause"
+
+
+@scenario(*FAMILIES)
+def dns_endpoint_on_a_dead_neighbor_is_silent_rather_than_refusing(
+    cluster: CountingCluster, family: int
+) -> None:
+    service = cluster.service([cluster.off_link(family)], port=53)
+    cluster.query(service)
+
+    assert cluster.reported_for_dns(service) == {"UDP unanswered": COUNT}
+
+
+@scenario()
+def refused_dns_queries_are_not_unanswered_too(cluster: CountingCluster) -> None:
+    (endpoint,) = cluster.endpoints(1)
+    endpoint.filter("meta l4proto udp reject")
+    service = cluster.service([endpoint], port=53)
+    cluster.query(service)
+
+    assert cluster.reported_for_dns(service) == {"UDP refused": COUNT}
 
 
 @scenario(*FAMILIES)
@@ -460,6 +533,35 @@ def policy_is_reported_unless_it_drops_only_some_clients(
     assert cluster.reported(service) == ({expected: COUNT} if expected else {})
 
 
+@scenario(*({"kind": kind} for kind in ("no question", "response", "low TTL", "other port")))
+def ignored_datagrams_that_are_no_real_dns_queries_are_not_reported(
+    cluster: CountingCluster, kind: str
+) -> None:
+    service = cluster.service(cluster.silent(1), port=8125 if kind == "other port" else 53)
+    payloads = {"no question": bytes(len(QUERY)), "response": b"\0\1\x81" + QUERY[3:]}
+    cluster.query(service, payload=payloads.get(kind, QUERY), ttl=8 if kind == "low TTL" else 0)
+
+    assert cluster.reported_for_dns(service) == {}
+
+
+@scenario(*FAMILIES)
+def dns_client_that_is_denied_among_others_is_not_reported(
+    cluster: CountingCluster, family: int
+) -> None:
+    """The other client is quiet, so that the endpoint's latest queries are all unanswered."""
+    (endpoint,) = cluster.endpoints(1, family)
+    denied = cluster.testbed.pods[1].ips[family]
+    endpoint.filter(f"{'ip6' if family == V6 else 'ip'} saddr {denied} drop")
+    service = cluster.service([endpoint], port=53)
+
+    cluster.query(service)
+    assert cluster.outcomes(service, 1, "host cluster-ip", udp=True) == {endpoint.ip: 1}
+    time.sleep(0.3)  # no query is counted for 0.2 s after a reply
+    cluster.query(service)
+
+    assert cluster.reported_for_dns(service) == {}
+
+
 @scenario()
 def scan_of_other_addresses_takes_no_room_in_the_tallies(cluster: CountingCluster) -> None:
     service = cluster.without_endpoints()
@@ -533,3 +635,14 @@ def test_public_metrics_name_no_service_and_survive_a_rewrite_of_the_table() -> 
 
         until(lambda: total() == 2 * COUNT, min_pause=0.5)
         assert service.name not in cluster.agent.get("/metrics", 10249).body
+
+
+def test_outage_behind_source_ranges_is_counted_while_another_fills_the_set_of_clients() -> None:
+    with CountingCluster(NFTABLES, "retry") as cluster:
+        allowed = f"{cluster.testbed.pods[1].ips[V4]}/32"
+        service = cluster.without_endpoints(loadBalancerSourceRanges=[allowed])
+        others = ", ".join(f"10.96.9.1 . {n + 1} . tcp . 10.1.0.1" for n in range(MAX_CLIENTS))
+        cluster.nft(f"add element {TABLE} clients-no-endpoints {{ {others} }}")
+        cluster.outcomes(service, COUNT, "pod load-balancer", seconds=0.3)
+
+        until(lambda: cluster.counts(service) == {"no_endpoints": COUNT}, min_pause=0.5)

@@ -2,14 +2,14 @@
 
 import pytest
 
-from agent.failover.counting.tally import Silences, Tally
+from agent.failover.counting.tally import DNS, TCP, Patience, Silences, Tally
 
 KEY = ("10.96.0.1", 80, 6)
 
 
-def increases(*readings: tuple[int, float] | None, awaits_reply: bool = False) -> list[int]:
+def increases(*readings: tuple[int, float] | None, patience: Patience | None = None) -> list[int]:
     """Take a ``(count, time of expiry)`` every 5 s from time 0. None is a missing element."""
-    tally = Tally(awaits_reply=awaits_reply)
+    tally = Tally(patience)
     return [
         tally.advance({KEY: reading} if reading else {}, 5.0 * step).get(KEY, 0)
         for step, reading in enumerate(readings)
@@ -38,16 +38,25 @@ def test_refresh_whose_packet_is_not_counted_yet_is_no_new_element() -> None:
 
 
 def test_handshakes_fail_only_once_the_silence_has_outlasted_a_reading() -> None:
-    assert increases((3, 600), (5, 600), (5, 600), awaits_reply=True) == [0, 3, 2]
+    assert increases((3, 600), (5, 600), (5, 600), patience=TCP) == [0, 3, 2]
 
 
 def test_handshakes_in_flight_at_each_reading_never_fail() -> None:
-    assert increases((1, 600), (1, 605), (2, 610), awaits_reply=True) == [0, 0, 0]
+    assert increases((1, 600), (1, 605), (2, 610), patience=TCP) == [0, 0, 0]
+
+
+def test_dns_answer_may_take_longer_than_one_reading() -> None:
+    assert increases((9, 600), (50, 600), (1, 610), patience=DNS) == [0, 0, 0]
+
+
+def test_dns_queries_all_count_once_more_are_lost_than_one_lookup_sends() -> None:
+    counts = 4, 4, 4, 6, 6, 6, 6
+    assert increases(*((count, 600) for count in counts), patience=DNS) == [0, 0, 0, 0, 0, 6, 0]
 
 
 def unanswered(*readings: tuple[int, int, int], has_answered: bool = True) -> list[int]:
     """Take an endpoint's count, its one client's count and the new recoveries every 5 s."""
-    silences, endpoint = Silences(), (*KEY[:2], "10.1.0.1")
+    silences, endpoint = Silences(TCP), (*KEY[:2], "10.1.0.1")
     return [
         sum(
             count.connections
