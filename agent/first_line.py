@@ -6,15 +6,16 @@ fits. Doubts and details belong below the line.
 """
 
 import enum
-import textwrap
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from agent.text import MAX_NAMES, pluralize
+from agent.text import MAX_NAMES, pluralize, wrap_paragraph
 
 MAX_CHARS = 120
 #: However long the scope is, the first statement's text is never cut to less than this.
 _MIN_TEXT_CHARS = 60
+#: A detail is left out rather than cut to less than this.
+_MIN_DETAIL_CHARS = 30
 
 
 class Rank(enum.IntEnum):
@@ -38,6 +39,7 @@ class Statement(NamedTuple):
     Attributes:
         names: The most important first. Those that don't fit are counted.
         noun: What each name is, such as ``Service``. It lets a count replace all of the names.
+        detail: Follows the first statement after a colon, as far as the others leave room.
     """
 
     rank: Rank
@@ -45,6 +47,7 @@ class Statement(NamedTuple):
     names: Sequence[str] = ()
     after: str = ""
     noun: str = ""
+    detail: str = ""
 
     def clause(self, shown: int = MAX_NAMES) -> str:
         """Return the statement with up to ``shown`` of its names."""
@@ -85,15 +88,20 @@ def first_line(
     start, end = f"{scope}: " if scope else "", f" {suffix}" if suffix else ""
     room = MAX_CHARS - len(start) - len(end)
     name_counts = _name_counts(ordered, room)
-    if (excess := len(_join(ordered, name_counts)) - room) > 0:
-        text = ordered[0].text
-        ordered[0] = ordered[0]._replace(text=_shorten(text, len(text) - excess))
-    return start + _join(ordered, name_counts) + end
+    spare = room - len(_join(ordered, name_counts))
+    first = ordered[0]
+    if spare < 0:
+        width = max(len(first.text) + spare, _MIN_TEXT_CHARS)
+        ordered[0] = first._replace(text=_shorten(first.text, width))
+    detail = _shorten(first.detail, max(spare - len(": "), _MIN_DETAIL_CHARS))
+    detail = f": {detail}" if detail and len(f": {detail}") <= spare else ""
+    return start + _join(ordered, name_counts, detail) + end
 
 
-def _join(statements: Sequence[Statement], name_counts: Sequence[int]) -> str:
+def _join(statements: Sequence[Statement], name_counts: Sequence[int], detail: str = "") -> str:
     """Join one statement for each count, with that many of its names, and count the others."""
     clauses = [each.clause(count) for each, count in zip(statements, name_counts, strict=False)]
+    clauses[0] += detail
     if omitted := sum(each.rank is not Rank.NOTE for each in statements[len(clauses) :]):
         clauses.append(f"{pluralize(omitted, 'more problem')} below")
     return "; ".join(clauses)
@@ -128,8 +136,7 @@ def _name_counts(statements: Sequence[Statement], room: int) -> list[int]:
 
 def _shorten(text: str, width: int) -> str:
     """Cut text at a word. The first word is kept however long it is, since it may be a name."""
-    width = max(width, _MIN_TEXT_CHARS)
     if len(text) <= width:
         return text
-    lines = textwrap.wrap(text, width - 3, break_long_words=False, break_on_hyphens=False)
+    lines = wrap_paragraph(text, 0, 0, width - len("..."))
     return f"{lines[0].rstrip(',;:.')}..." if len(lines) > 1 else text

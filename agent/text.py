@@ -11,6 +11,9 @@ MAX_PARAGRAPH_CHARS = 4000
 #: A password can contain an unescaped slash. So an ``@`` only counts as part of the path if the URL
 #: starts with a well-formed host and port.
 _USERINFO = re.compile(r"^(?!\s*(?:\w+://)?(?:[\w.-]+|\[.*\])(?::\d+)?/)(\s*\w+://|).*@", re.DOTALL)
+#: Units for displaying an age, as (suffix, seconds). Much like kubectl, we switch to a larger unit
+#: only when the value would be at least 2, so 119s is followed by 2m.
+_AGE_UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
 
 
 def pluralize(number: int, one: str, many: str = "") -> str:
@@ -18,6 +21,12 @@ def pluralize(number: int, one: str, many: str = "") -> str:
     plural = many or f"{one}s"
     noun = one if number == 1 else plural
     return f"{number:,} {noun}"
+
+
+def format_age(seconds: int) -> str:
+    """Return a duration in one unit, such as ``45s`` or ``3m``."""
+    unit, size = next(((unit, size) for unit, size in _AGE_UNITS if seconds >= 2 * size), ("s", 1))
+    return f"{seconds // size}{unit}"
 
 
 def unique[T](items: Iterable[T]) -> list[T]:

@@ -42,4 +42,4 @@ def test_getting_started_commands_work_when_pasted_as_one_block(
     counts = dict(re.findall(r"^(web-\S+) (\d+)$", output, re.MULTILINE))
     assert set(counts) == web.pod_names(), output
     assert sum(map(int, counts.values())) == 300
-    assert output.splitlines()[-1].startswith("no problems found"), output
+    assert "\nno problems found" in output, output

@@ -133,7 +133,7 @@ def test_verify_passes_on_every_node(cluster: Cluster) -> None:
     for node in cluster.nodes:
         output = cluster.agents.on(node).run("onenth", "verify")
         assert "last heard from the API server" in output
-        assert output.splitlines()[-1].startswith("no problems found"), output
+        assert "no problems found" in output, output
 
 
 def test_explain_shows_the_probability_of_each_endpoint(cluster: Cluster, service: Service) -> None:

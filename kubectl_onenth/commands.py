@@ -24,7 +24,7 @@ from kubectl_onenth.options import (
     cluster_options,
 )
 from kubectl_onenth.reports.cluster_report import ClusterReport, OverallResult
-from kubectl_onenth.reports.failing_services import ClientNames
+from kubectl_onenth.reports.pod_names import PodNames
 
 #: ``top`` lists the nodes again after this long, plus some time for each, as the list costs more.
 #: The pods that it has listed to name clients are kept for just as long.
@@ -191,14 +191,14 @@ def top(
         invocation.agent_runner.client.require_namespace(name)
 
     runner, nodes, read_at = invocation.agent_runner, invocation.nodes(), time.monotonic()
-    clients = ClientNames(runner.client.pods)
+    clients = PodNames(runner.client.pods)
     may_sample = not (all_nodes or invocation.node_names)
 
     def measure() -> ClusterReport:
         nonlocal nodes, read_at, clients
         if time.monotonic() - read_at > _NODE_LIST_SECONDS + len(nodes) * _SECONDS_PER_NODE:
             nodes, read_at = invocation.nodes(), time.monotonic()
-            clients = ClientNames(runner.client.pods)
+            clients = PodNames(runner.client.pods)
         runner.forget_dead_nodes()
         return node_commands.count_connections(
             runner, nodes, name, interval, clients=clients, may_sample=may_sample

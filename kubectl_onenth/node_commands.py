@@ -15,7 +15,7 @@ from agent.linux.nft.chain import MAX_COMMENT
 from kubectl_onenth.objects.network_policies import Direction
 from kubectl_onenth.objects.nodes import ClusterNode, take_sample
 from kubectl_onenth.objects.pod_object import labels_text
-from kubectl_onenth.reports.failing_services import ClientNames
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.responses import CommandOutput, NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, StatusReport, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, TopReport, top_report
@@ -51,7 +51,8 @@ def verify_nodes(
         agent_runner, nodes, arguments, decode_verification, duration=duration
     )
     is_isolated = functools.cache(functools.partial(_is_isolated, agent_runner.client))
-    return verify_report(responses, namespace, is_isolated)
+    by_node = {node: responses[node.name] for node in nodes}
+    return verify_report(by_node, namespace, PodNames(agent_runner.client.pods), is_isolated)
 
 
 def _is_isolated(client: ClusterClient, name: str) -> bool:
@@ -68,9 +69,9 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
     """Collect the status of each node's agent."""
     decode = functools.partial(decode_json, kind=NodeStatus)
     responses = _run_on_nodes(agent_runner, nodes, ["status", JSON], decode)
-    clients = ClientNames(agent_runner.client.pods)
+    names = PodNames(agent_runner.client.pods)
     versions = {node.name: each.version for node in nodes if (each := agent_runner.identity(node))}
-    return status_report([(node, responses[node.name]) for node in nodes], clients, versions)
+    return status_report({node: responses[node.name] for node in nodes}, names, versions)
 
 
 def count_connections(
@@ -79,7 +80,7 @@ def count_connections(
     name: str,
     interval: float,
     *,
-    clients: ClientNames,
+    clients: PodNames,
     may_sample: bool,
 ) -> TopReport:
     """Count connections on each node for ``interval`` seconds, and sum them per endpoint.
@@ -104,7 +105,7 @@ def count_connections(
     arguments = ["top", JSON, "--once", f"--interval={interval}", selection]
     decode = functools.partial(decode_json, kind=NodeConnections)
     responses = _run_on_nodes(agent_runner, nodes, arguments, decode, duration=interval)
-    return top_report(responses, name, service, clients).of_sample(sample)
+    return top_report(responses, name, service, clients, sample)
 
 
 def _run_on_nodes[T](

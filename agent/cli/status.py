@@ -21,12 +21,14 @@ from agent.report.http.local_http import LocalHttpError, fetch
 from agent.report.status.client import agent_url, decode, fetch_status
 from agent.report.status.document import (
     UNANSWERED_ADVICE,
+    FailingService,
     FamilyStatus,
     LoggedEvent,
     OtherNodes,
     Status,
     family_remedy,
 )
+from agent.report.status.statements import status_line
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
 
 #: Long lists, such as those of events and node names, are truncated to this many items.
@@ -40,9 +42,9 @@ _DISPATCH_DESCRIPTIONS = {
 
 
 def as_text(status: Status) -> Iterator[str]:
-    """Yield the text output, wrapped to 80 columns."""
-    yield from wrap_paragraph(status.summary, 0, 2)
-    yield from _section("failed connections", map(str, status.failing_services))
+    """Yield the text output, wrapped to 80 columns after the first line."""
+    yield status_line(status)
+    yield from failure_lines(status.failing_services)
     yield from _section("earlier failures", map(str, status.past_failures))
     yield ""
     for name, value in status.facts.items():
@@ -70,6 +72,11 @@ def as_text(status: Status) -> Iterator[str]:
     yield from _section("invalid objects", problems)
     counts = ", ".join(f"{name} {number:,}" for name, number in status.event_counts.items())
     yield from ("", *wrap_paragraph(f"events since startup: {counts or 'none'}", 0, 2))
+
+
+def failure_lines(rows: Iterable[FailingService]) -> Iterator[str]:
+    """Yield the section about the last minute's failed connections, if there were any."""
+    return _section("failed connections", map(str, rows))
 
 
 def _other_node_lines(nodes: OtherNodes) -> Iterator[str]:

@@ -18,18 +18,36 @@ from agent.cli.common import (
     print_notes,
     print_result,
 )
+from agent.cli.status import failure_lines
 from agent.diagnostics.firewalls import add_probes
 from agent.diagnostics.verify import verify_node
 from agent.diagnostics.verify_report import FamilySummary, Verification
 from agent.errors import InspectionError
+from agent.first_line import Rank, Statement, first_line
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.loader import LoadedConfig, settings_options
 from agent.report.checks.findings import Finding
-from agent.text import abbreviate_list, group_by, in_namespace, pluralize, wrap_paragraph
+from agent.report.status.statements import (
+    condition_statements,
+    failure_statements,
+    finding_statements,
+    unreachable_statements,
+    unserved_statements,
+)
+from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
 
 
 def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
-    """Yield the text output, wrapped to 80 columns, with up to ``limit`` findings (0 for all)."""
+    """Yield the first line, up to ``limit`` findings (0 for all), and what was checked."""
+    yield _first_line(report)
+    shown = report.findings[:limit] if limit else report.findings
+    yield from _finding_lines(shown)
+    if len(shown) < len(report.findings):
+        yield ""
+        yield f"... and {len(report.findings) - len(shown):,} more (--limit 0 shows all)"
+    yield from failure_lines(report.failing_services)
+
+    yield ""
     yield f"node {report.node}"
     where = report.mode if report.backend == report.mode else f"{report.mode}-{report.backend}"
     for family in report.families:
@@ -46,26 +64,22 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
     for text in report.inconclusive:
         yield from wrap_paragraph(f"inconclusive: {text}", 0, 2)
 
-    shown = report.findings[:limit] if limit else report.findings
-    yield from _finding_lines(shown)
-    if len(shown) < len(report.findings):
-        yield ""
-        yield f"... and {len(report.findings) - len(shown):,} more (--limit 0 shows all)"
-    yield ""
-    yield _conclusion(report)
 
-
-def _conclusion(report: Verification) -> str:
-    if report.findings:
-        return pluralize(len(report.findings), "finding")
-    if report.suspects:
-        addresses = abbreviate_list([each.address for each in report.suspects])
-        return f"no findings, but connections to {addresses} may fail"
-    if report.inconclusive:
-        return "no findings, but some probes failed (see 'kubectl onenth explain --connect')"
-    if report.unserved:
-        return "no findings, but some addresses or ports are not served"
-    return "no problems found in what was checked" if report.not_checked else "no problems found"
+def _first_line(report: Verification) -> str:
+    statements = [
+        *unreachable_statements(report.ejected_nodes),
+        *finding_statements(report.findings),
+        *condition_statements(report.conditions),
+        *failure_statements(report.failing_services),
+        *unserved_statements(report.unserved),
+    ]
+    if not report.findings and (addresses := [each.address for each in report.suspects]):
+        statements.append(Statement(Rank.PROBLEM, "connections to", addresses, "may fail"))
+    elif not report.findings and report.inconclusive:
+        advice = "see 'kubectl onenth explain --connect'"
+        statements.append(Statement(Rank.UNKNOWN, "some probes failed", detail=advice))
+    extent = " in what was checked" if report.not_checked else ""
+    return first_line(statements, all_clear=f"no problems found{extent}")
 
 
 def _family_lines(family: FamilySummary, where: str) -> Iterator[str]:
@@ -134,6 +148,8 @@ def verify(
             add_probes(report, loaded.config, SubprocessRunner())
     report.findings = [item for item in report.findings if in_namespace(item.service, namespace)]
     report.unserved = [part for part in report.unserved if in_namespace(part.object, namespace)]
+    failing = report.failing_services
+    report.failing_services = [row for row in failing if in_namespace(row.service, namespace)]
 
     print_notes(*(f"warning: {text}" for text in report.warnings))
     status = EXIT_CANNOT_INSPECT if report.suspects else EXIT_OK

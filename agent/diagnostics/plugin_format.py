@@ -26,7 +26,7 @@ class Identity(msgspec.Struct, frozen=True):
     """The output of ``onenth identify``. Plugins of all later versions must be able to read it."""
 
     version: str
-    format: str = ""  # empty for an agent that predates the command
+    format: str
 
 
 @functools.cache

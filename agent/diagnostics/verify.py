@@ -23,6 +23,7 @@ from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.status.agent_socket import ask_agent
 from agent.report.status.audit_report import AgentReport, FamilyAudit, TableAudit
 from agent.report.status.document import ActiveCondition, FamilyStatus, Status
+from agent.report.status.statements import not_ejected
 from agent.text import pluralize
 
 #: Describes each value of ``Drift.what``.
@@ -58,6 +59,8 @@ def verify_node(timeout: float) -> Verification:
         watches={kind: round(seconds) for kind, seconds in sorted(report.contacts.items())},
         findings=list(_agent_findings(report)),
         unserved=list(status.unserved),
+        ejected_nodes=list(status.other_nodes.ejected),
+        failing_services=not_ejected(status),
     )
 
     states = {state.family: state for state in status.families}
@@ -73,6 +76,7 @@ def verify_node(timeout: float) -> Verification:
     except KernelError as error:
         result.not_checked.append(f"other proxies' rules and the guard for 127.0.0.1: {error}")
 
+    result.conditions = [each for each in status.conditions if not _is_reported(each, result)]
     result.warnings += condition_warnings(status.conditions, result)
     return result
 

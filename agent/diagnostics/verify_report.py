@@ -4,7 +4,7 @@ import msgspec
 
 from agent.diagnostics.probe.model import SuspectAddress
 from agent.report.checks.findings import Finding
-from agent.report.status.document import UnservedPart
+from agent.report.status.document import ActiveCondition, FailingService, UnservedPart
 
 
 class FamilySummary(msgspec.Struct, frozen=True):
@@ -36,6 +36,10 @@ class Verification(msgspec.Struct, kw_only=True):
         unserved: The addresses and ports that the node refuses to serve. They aren't findings.
         warnings: Possible problems that don't fail the check.
         not_checked: Descriptions of what the check couldn't cover.
+        conditions: The agent's conditions that are warnings rather than findings.
+        ejected_nodes: The nodes that the agent avoids as unreachable.
+        failing_services: As in the status, without those that ejecting endpoints has saved. They
+            aren't findings.
     """
 
     node: str
@@ -50,3 +54,6 @@ class Verification(msgspec.Struct, kw_only=True):
     unserved: list[UnservedPart] = []
     warnings: list[str] = []
     not_checked: list[str] = []
+    conditions: list[ActiveCondition] = []
+    ejected_nodes: list[str] = []
+    failing_services: list[FailingService] = []

@@ -16,10 +16,10 @@ from collections.abc import Iterator
 import pytest
 
 from e2e.framework.terminal import Terminal, open_terminal
-from tests.support.deploy.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS
+from tests.support.deploy.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS, read_examples
 from tests.support.paths import ROOT
 
-(CREATE, *START), KILL_WORKER, START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
+(CREATE, *START), KILL_WORKER, (STATUS,), START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
 START_CLIENT, KILL_SERVER = KILL_SERVER_STEPS
 
 
@@ -65,13 +65,29 @@ def test_failover_hides_a_server_crash_from_the_client(terminal: Terminal) -> No
     assert sum(failures(log, "without")) > 5, log
 
 
-def test_failover_routes_around_a_dead_worker(terminal: Terminal) -> None:
+@pytest.fixture(scope="module", name="dead_worker_output")
+def _dead_worker_output(terminal: Terminal) -> str:
+    """The client's log and the plugin's status while a worker is down, which is then restarted."""
+    # Use one shell, because the commands share a variable that holds the worker's name. The plugin
+    # exits with 2, as it can't check that worker.
+    status = f"{{ {STATUS}; [ $? = 2 ]; }}"
+    return terminal(*KILL_WORKER, 'echo "killed $OTHER_NODE"', status, *START_WORKER)
+
+
+def test_failover_routes_around_a_dead_worker(dead_worker_output: str) -> None:
     """The Service with failover recovers in seconds, while the Service without it keeps failing."""
-    # Run both steps in one shell, because they share a variable that holds the worker's name.
-    log = terminal(*KILL_WORKER, *START_WORKER)
+    log = dead_worker_output
 
     assert failures(log, "with failover")[-3:] == [0, 0, 0], log
     assert all(failures(log, "without")[-3:]), log
+
+
+def test_status_names_the_dead_worker_as_in_the_readme(dead_worker_output: str) -> None:
+    (example,) = (each for each in read_examples("README.md", "Kill a node") if each[0] == STATUS)
+
+    worker, first_line = dead_worker_output.partition("\nkilled ")[2].splitlines()[:2]
+
+    assert first_line.replace(worker, "onenth-worker") == example.output[0], dead_worker_output
 
 
 def test_explain_output_for_a_wrong_target_port_matches_the_readme(terminal: Terminal) -> None:

@@ -11,7 +11,7 @@ from typing import Self
 import msgspec
 
 from agent.first_line import Rank, Statement
-from agent.text import pluralize, truncate
+from agent.text import group_by, pluralize, truncate, unique
 from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
@@ -140,11 +140,12 @@ def note_lines(title: str, items: Sequence[NodeNote], *, wide: bool) -> Iterator
 
 def unchecked_statements(unchecked: Sequence[UncheckedNodes]) -> list[Statement]:
     """Return what the first line says about the nodes that couldn't be checked."""
-    by_cause = group_nodes((node, group.cause) for group in unchecked for node in group.nodes)
     statements = []
-    for cause, nodes in by_cause.items():
+    for cause, groups in group_by(unchecked, lambda group: group.cause).items():
+        nodes = unique(node for group in groups for node in group.nodes)
         rank, text = _UNCHECKED.get(cause, (Rank.UNKNOWN, "could not check"))
-        statements.append(Statement(rank, text, nodes, noun="node"))
+        detail = groups[0].reason if cause not in _UNCHECKED and len(groups) == 1 else ""
+        statements.append(Statement(rank, text, nodes, noun="node", detail=detail))
     return statements
 
 

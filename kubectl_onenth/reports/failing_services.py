@@ -1,60 +1,26 @@
-"""Merge the nodes' failing Services into one table, for ``status`` and ``top``."""
+"""Merge the nodes' failing Services into one table, for ``status``, ``verify`` and ``top``."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from agent.errors import InspectionError
-from agent.proxy.state.failures import MISDIRECTED_REASONS, first_named
+from agent.proxy.state.failures import first_named, severity
 from agent.report.status.document import QUIET_SECONDS, FailingService, FailureCount, worst_first
-from agent.text import abbreviate_list, group_by, truncate, unique
-from kubectl_onenth.objects.pod_object import PodObject
-from kubectl_onenth.reports.lines import Line, first_items, format_age, node_list, table
+from agent.text import format_age, group_by, truncate, unique
+from kubectl_onenth.reports.lines import Line, first_items, node_list, table
+from kubectl_onenth.reports.pod_names import PodNames, full_name
 from kubectl_onenth.reports.responses import check_counts
 
 _MAX_ROWS = 20
-#: The pods of up to this many nodes are listed in order to name clients.
-_MAX_NODE_LOOKUPS = 10
-
-#: A node's name, and what it reports.
-type _Report = tuple[str, FailingService]
 
 
 class FailingRow(FailureCount, frozen=True, kw_only=True):
     """A ``FailingService``, summed over the ``nodes`` that report it.
 
-    Each of its ``clients`` is a pod's ``namespace/name``, or else an IP.
+    Each of its ``clients`` and ``endpoints`` is a pod's ``namespace/name``, or else an IP.
     """
 
     nodes: list[str]
-
-
-class ClientNames:
-    """Names the clients that are pods on the node that reports them.
-
-    ``list_pods`` is ``ClusterClient.pods``. We list one node's pods, because the API server has an
-    index for that, whereas it would go through all pods to find an IP.
-    """
-
-    def __init__(self, list_pods: Callable[..., Sequence[PodObject]]) -> None:
-        self._list_pods = list_pods
-        self._pods: dict[str, Sequence[PodObject]] = {}
-
-    def name(self, ip: str, node: str, until: str) -> str:
-        """Return the pod that had ``ip`` at the time ``until`` ("" for now), or else the IP."""
-        if node not in self._pods and len(self._pods) < _MAX_NODE_LOOKUPS:
-            try:
-                self._pods[node] = self._list_pods("", field_selector=f"spec.nodeName={node}")
-            except InspectionError:  # the IP will have to do
-                self._pods[node] = ()
-
-        # A finished pod still lists its IP, which may have gone to a newer pod.
-        owners = [
-            (pod.metadata.creation_timestamp or "", f"{pod.namespace}/{pod.name}")
-            for pod in self._pods.get(node, ())
-            if ip in pod.ips.values() and not pod.spec.host_network
-        ]
-        return max((each for each in owners if not until or each[0] <= until), default=("", ip))[1]
 
 
 def check_failing(services: Iterable[FailingService]) -> None:
@@ -64,71 +30,80 @@ def check_failing(services: Iterable[FailingService]) -> None:
 
 
 def merge_failing(
-    by_node: Mapping[str, Iterable[FailingService]], names: ClientNames | None = None
+    by_node: Mapping[str, Iterable[FailingService]], names: PodNames | None = None
 ) -> list[FailingRow]:
     """Return a row for each outage of a Service port and reason, the worst first."""
-    reports = [(node, each) for node, services in by_node.items() for each in services]
-    groups = group_by(reports, lambda report: (report[1].service, report[1].port, report[1].reason))
+    reports = [_report(node, each) for node, failures in by_node.items() for each in failures]
+    groups = group_by(reports, lambda report: (report.service, report.port, report.reason))
     outages = [outage for group in groups.values() for outage in _outages(group)]
 
-    # Name the clients in the order of the rows, as there may not be enough lookups for all.
-    rows = [_row(outage) for outage in outages]
+    # Name the pods in the order of the rows, as there may not be enough lookups for all.
+    rows = [_sum(outage) for outage in outages]
     reports_of = {id(row): outage for row, outage in zip(rows, outages, strict=True)}
     return [
-        msgspec.structs.replace(row, clients=_clients(reports_of[id(row)], names))
-        for row in worst_first(rows)
+        _with_pods(row, reports_of[id(row)], names) if names else row for row in worst_first(rows)
     ]
 
 
-def _outages(reports: Iterable[_Report]) -> list[list[_Report]]:
-    """Split reports wherever there was a quiet minute on all nodes. The latest come first."""
-    outages: list[list[_Report]] = []
+class _Report(FailingService, frozen=True, kw_only=True):
+    """One node's part of a row."""
+
+    nodes: list[str]
+
+
+def _report(node: str, failure: FailingService) -> _Report:
+    return _Report(**msgspec.structs.asdict(failure), nodes=[node])
+
+
+def _outages[Part: FailureCount](parts: Iterable[Part]) -> list[list[Part]]:
+    """Split the parts wherever there was a quiet minute in all of them. The latest come first."""
+    outages: list[list[Part]] = []
     age = 0
-    for node, each in sorted(reports, key=lambda report: report[1].idle):
-        if not outages or each.idle > age + QUIET_SECONDS:
+    for part in sorted(parts, key=lambda each: each.idle):
+        if not outages or part.idle > age + QUIET_SECONDS:
             outages.append([])
-        outages[-1].append((node, each))
-        age = max(age, each.age)
+        outages[-1].append(part)
+        age = max(age, part.age)
     return outages
 
 
-def _row(reports: Sequence[_Report]) -> FailingRow:
-    services = [each for _, each in reports]
+def _sum(parts: Sequence[_Report | FailingRow]) -> FailingRow:
+    """Add up the parts of a Service port's outage, of which the latest comes first."""
     return FailingRow(
-        service=truncate(services[0].service),
-        port=truncate(services[0].port),
-        reason=truncate(services[0].reason),
-        connections=sum(each.connections for each in services),
-        age=max(each.age for each in services),
-        idle=services[0].idle,
-        endpoints=first_named(truncate(ip) for each in services for ip in each.endpoints),
-        hint=truncate(services[0].hint) if all(each.hint for each in services) else "",
-        nodes=sorted({node for node, _ in reports}),
+        service=truncate(parts[0].service),
+        port=truncate(parts[0].port),
+        reason=truncate(", ".join(unique(part.reason for part in parts))),
+        connections=sum(part.connections for part in parts),
+        age=max(part.age for part in parts),
+        idle=parts[0].idle,
+        clients=first_named(truncate(ip) for part in parts for ip in part.clients),
+        endpoints=first_named(truncate(ip) for part in parts for ip in part.endpoints),
+        hint=truncate(parts[0].hint) if all(part.hint for part in parts) else "",
+        nodes=sorted({node for part in parts for node in part.nodes}),
     )
 
 
-def _clients(reports: Sequence[_Report], names: ClientNames | None) -> tuple[str, ...]:
-    seen = {ip: (node, each.until) for node, each in reversed(reports) for ip in each.clients}
-    latest = first_named(ip for _, each in reports for ip in each.clients)
-    return tuple(truncate(names.name(ip, *seen[ip]) if names else ip) for ip in latest)
+def _with_pods(row: FailingRow, reports: Sequence[_Report], names: PodNames) -> FailingRow:
+    """Replace a row's IPs with pods, going by the latest report that has each."""
+    clients = {truncate(ip): each for each in reversed(reports) for ip in each.clients}
+    endpoints = {truncate(ip): each for each in reversed(reports) for ip in each.endpoints}
+    pods = {ip: names.client(ip, clients[ip].nodes[0], clients[ip]) for ip in row.clients}
+    pods |= {ip: names.endpoint(ip, endpoints[ip]) for ip in row.endpoints}
 
+    def named(ips: Iterable[str]) -> tuple[str, ...]:
+        return first_named(full_name(pod) if (pod := pods[ip]) else ip for ip in ips)
 
-def failing_verdict(rows: Iterable[FailingRow]) -> str:
-    """Return clauses that name what clients fail to reach, or "" if there is nothing."""
-    groups = group_by(
-        (row for row in rows if not row.is_harmless), lambda row: row.reason in MISDIRECTED_REASONS
-    )
-    clauses = {
-        "connections fail to": unique(row.service for row in groups.get(False, ())),
-        "nothing serves calls to": [f"{r.service} {r.port}" for r in groups.get(True, ())],
-    }
-    return "; ".join(f"{text} {abbreviate_list(names)}" for text, names in clauses.items() if names)
+    return msgspec.structs.replace(row, clients=named(row.clients), endpoints=named(row.endpoints))
 
 
 def failing_lines(rows: Sequence[FailingRow], *, wide: bool, ended: bool = False) -> Iterator[Line]:
-    """Yield a blank line and a table of ongoing or ``ended`` outages, or nothing without rows."""
+    """Yield a blank line and a table of ongoing or ``ended`` outages, or nothing without rows.
+
+    An outage of a Service port has one row, or with ``wide`` one for each reason.
+    """
     if not rows:
         return
+    rows = rows if wide else list(_by_port(rows))
     times = ("BEGAN", "ENDED") if ended else ("SINCE", "LAST")
     columns = "SERVICE", "PORT", "REASON", "CONNECTIONS", *times, "NODES"
     header, *lines = table(columns, [_cells(row, wide=wide, ended=ended) for row in rows])
@@ -143,8 +118,16 @@ def failing_lines(rows: Sequence[FailingRow], *, wide: bool, ended: bool = False
     yield from first_items(items, _MAX_ROWS, wide=wide)
 
 
+def _by_port(rows: Iterable[FailingRow]) -> Iterator[FailingRow]:
+    """Merge the rows of each Service port's outage. Only the most severe reasons count."""
+    for group in group_by(rows, lambda row: (row.service, row.port)).values():
+        for outage in _outages(group):
+            worst = max(severity(row.reason) for row in outage)
+            yield _sum([row for row in outage if severity(row.reason) == worst])
+
+
 def _cells(row: FailingRow, *, wide: bool, ended: bool) -> tuple[list[str], str]:
     ages = (format_age(age) + (" ago" if ended else "") for age in (row.age, row.idle))
     cells = [row.service, row.port, row.reason, f"{row.connections:,}", *ages]
-    style = "yellow" if row.is_harmless else "red"
+    style = "red" if severity(row.reason.partition(",")[0]) else "yellow"
     return [*cells, node_list(row.nodes, wide=wide)], "" if ended else style

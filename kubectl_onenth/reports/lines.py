@@ -12,9 +12,6 @@ from kubectl_onenth.objects.service_facts import ServiceEndpoint
 
 #: The number of items that a long section is cut down to, unless ``-o wide`` is given.
 MAX_ITEMS = 5
-#: Units for displaying an age, as (suffix, seconds). Much like kubectl, we switch to a larger unit
-#: only when the value would be at least 2, so 119s is followed by 2m.
-_AGE_UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
 
 
 class Line(NamedTuple):
@@ -60,12 +57,6 @@ def format_node_count(nodes: Sequence[str], total: int) -> str:
     if len(nodes) < total:
         return f"{len(nodes):,} of {pluralize(total, 'node')}"
     return nodes[0] if total == 1 else f"all {total:,} nodes"
-
-
-def format_age(seconds: int) -> str:
-    """Return a duration in one unit, such as ``45s`` or ``3m``."""
-    unit, size = next(((unit, size) for unit, size in _AGE_UNITS if seconds >= 2 * size), ("s", 1))
-    return f"{seconds // size}{unit}"
 
 
 def first_items(items: Sequence[Sequence[Line]], limit: int, *, wide: bool) -> Iterator[Line]:

@@ -4,6 +4,7 @@ A node may be compromised, so its output is validated to keep it from crashing o
 plugin.
 """
 
+import datetime as dt
 import enum
 import re
 from collections.abc import Iterable, Mapping
@@ -18,7 +19,6 @@ from kubectl_onenth.objects.nodes import ClusterNode
 _MAX_COUNT = 2**64
 _MAX_VERSION_CHARS = 64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
-_VERSION = re.compile(r"onenth, version (\S{1,40})\s*")
 
 
 class CommandOutput(msgspec.Struct, frozen=True):
@@ -102,8 +102,16 @@ def check_counts(numbers: Iterable[float | None]) -> None:
         raise ValueError("invalid number")
 
 
-def successful_responses[T](responses: Mapping[str, T | NoResponse]) -> dict[str, T]:
-    """Return the responses by node name, leaving out every ``NoResponse``."""
+def parse_time(text: str) -> float | None:
+    """Return an RFC 3339 timestamp as Unix time, or None if it is empty or invalid."""
+    try:
+        return dt.datetime.fromisoformat(text).timestamp()
+    except ValueError, OverflowError, OSError:
+        return None
+
+
+def successful_responses[Node, T](responses: Mapping[Node, T | NoResponse]) -> dict[Node, T]:
+    """Return the responses by node, leaving out every ``NoResponse``."""
     return {
         node: response
         for node, response in responses.items()
@@ -148,11 +156,9 @@ def check_agent(node: ClusterNode, namespace: str) -> NoResponse | None:
 
 
 def parse_identity(output: CommandOutput | NoResponse) -> Identity | None:
-    """Parse the output of ``onenth identify`` or ``onenth --version``. Return None on failure."""
+    """Parse the output of ``onenth identify``. Return None on failure."""
     if isinstance(output, NoResponse):
         return None
-    if match := _VERSION.fullmatch(output.stdout.decode(errors="replace")):
-        return Identity(match[1])
     try:
         identity = decode_json(output, Identity)
     except InvalidResponseError:
@@ -174,7 +180,7 @@ def format_mismatch(version: str) -> NoResponse:
 
 def unknown_version() -> NoResponse:
     """Describe an agent whose output is unusable because it didn't report its version."""
-    remedy = "Check that 'onenth identify' works in the agent's pod."
+    remedy = "Check that 'onenth identify' works in the agent's pod, or upgrade the agents."
     return NoResponse(NoResponseCause.ERROR, "cannot determine the agent's version", remedy)
 
 

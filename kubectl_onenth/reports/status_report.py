@@ -1,39 +1,46 @@
-"""Build the report for ``kubectl onenth status``: a table of each node agent's health."""
+"""Build the report for ``kubectl onenth status``: what fails, and each node agent's health."""
 
-import datetime as dt
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from agent.report.status.document import (
-    UNANSWERED_ADVICE,
-    AgentState,
-    Status,
+from agent.first_line import Rank, Statement, first_line
+from agent.report.status.document import UNANSWERED_ADVICE, AgentState, Status
+from agent.report.status.statements import (
+    agent_statements,
+    is_own_problem,
+    not_ejected,
+    unserved_statements,
 )
-from agent.text import abbreviate_list, truncate, unique
+from agent.text import abbreviate_list, format_age, truncate, unique
 from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.reports.causes import Observations, cluster_statements, dead_nodes
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     NodeNote,
-    assess,
     group_notes,
     note_lines,
+    overall_result,
+    unchecked_nodes,
 )
 from kubectl_onenth.reports.failing_services import (
-    ClientNames,
     FailingRow,
     check_failing,
     failing_lines,
-    failing_verdict,
     merge_failing,
 )
-from kubectl_onenth.reports.lines import Line, format_age, format_node_count, table
-from kubectl_onenth.reports.responses import NoResponse, check_counts
-from kubectl_onenth.reports.unserved import merge_unserved
+from kubectl_onenth.reports.lines import Line, format_node_count, table
+from kubectl_onenth.reports.pod_names import PodNames
+from kubectl_onenth.reports.responses import (
+    NoResponse,
+    check_counts,
+    parse_time,
+    successful_responses,
+)
 
 HEALTHY = "Healthy"
-_COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")
-_WIDE_COLUMNS = ("SERVICES", "ENDPOINTS", "FAILOVER", "POD")
+_DEGRADED = "Degraded"
+_NOT_READY = "the agent's pod is not ready"
 
 
 class NodeStatus(Status, frozen=True):
@@ -56,7 +63,8 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
         pending: The number of changes waiting to be synced.
         quarantined: The number of Services whose rules the kernel rejected.
         ejected: The number of other nodes that this node considers unreachable and avoids.
-        problems: Why the node is not healthy.
+        is_down: Whether the node doesn't respond, and others have ejected it.
+        problems: What is wrong with the node itself. Ejecting others makes it ``Degraded`` too.
         notes: Limitations, such as those of failover. They don't make the node unhealthy.
     """
 
@@ -72,6 +80,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: int | None = None
     failover: str = ""
     pod: str = ""
+    is_down: bool = False
     problems: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 
@@ -87,75 +96,76 @@ class StatusReport(ClusterReport, frozen=True):
     past_failures: list[FailingRow]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
-        """Yield the nodes, the failing Services, and the sections of problems and notes."""
-        header = (*_COLUMNS, *_WIDE_COLUMNS) if wide else _COLUMNS
-        rows = [(_cells(row)[: len(header)], _row_style(row)) for row in self.nodes]
-        yield Line()
-        yield from table(header, rows)
-        yield from failing_lines(self.failing_services, wide=wide)
-        yield from failing_lines(self.past_failures, wide=wide, ended=True)
+        """Yield the problems and the failing Services, then the nodes, then the lesser matters."""
         yield from note_lines("Problems", self.problems, wide=wide)
+        yield from failing_lines(self.failing_services, wide=wide)
         yield from note_lines("Not served", self.unserved, wide=wide)
+        yield Line()
+        yield from _node_table(self.nodes, wide=wide)
+        yield from failing_lines(self.past_failures, wide=wide, ended=True)
         yield from note_lines("Notes", self.notes, wide=wide)
 
 
 def status_report(
-    responses: Sequence[tuple[ClusterNode, Status | NoResponse]],
-    clients: ClientNames | None = None,
-    versions: Mapping[str, str] | None = None,
+    responses: Mapping[ClusterNode, Status | NoResponse],
+    names: PodNames,
+    versions: Mapping[str, str],
 ) -> StatusReport:
     """Build the report from each node's response and agent version, listing healthy nodes last."""
-    rows = [_node_row(node, response, versions or {}) for node, response in responses]
-    rows.sort(key=lambda row: row.health == HEALTHY)
-    by_name = [(node.name, response) for node, response in responses]
-    healthy = [row.node for row in rows if row.health == HEALTHY]
+    by_name = {node.name: response for node, response in responses.items()}
+    statuses = successful_responses(by_name)
+    observed = {node: _observations(node, response) for node, response in responses.items()}
+    down = dead_nodes(observed)
+    rows = [_node_row(node, response, versions, down) for node, response in responses.items()]
+    rows.sort(key=lambda row: (not row.is_down, _health(row) == HEALTHY))
 
-    if with_problems := [row.node for row in rows if row.problems]:
-        verdict = f"problems on {format_node_count(with_problems, len(rows))}"
-    elif healthy:
-        verdict = f"healthy on {format_node_count(healthy, len(rows))}"
-    else:
-        verdict = "no node responded"
-
-    statuses = {name: status for name, status in by_name if isinstance(status, Status)}
-    failing = merge_failing(
-        {name: each.failing_services for name, each in statuses.items()}, clients
-    )
-    past = merge_failing({name: each.past_failures for name, each in statuses.items()}, clients)
-    refused, unserved = merge_unserved({name: each.unserved for name, each in statuses.items()})
-    clauses = verdict, _ejection_verdict(statuses.values()), refused, failing_verdict(failing)
-    verdict = "; ".join(filter(None, clauses))
-
+    failing = merge_failing({name: each.failing_services for name, each in statuses.items()}, names)
+    statements = [
+        *cluster_statements(observed, names),
+        *unserved_statements(part for each in statuses.values() for part in each.unserved),
+    ]
+    all_clear = f"healthy on {format_node_count(list(statuses), len(rows))}"
+    has_faults = any(row.problems or row.health == _DEGRADED for row in rows)
     return StatusReport(
-        *assess(verdict, by_name, has_faults=bool(with_problems), needs_all_nodes=False),
+        first_line(statements, all_clear=all_clear if statuses else "no node responded"),
+        overall_result(by_name.items(), has_faults=has_faults, needs_all_nodes=False),
+        unchecked_nodes(by_name.items()),
         nodes=rows,
         problems=group_notes({row.node: row.problems for row in rows}),
         notes=group_notes({row.node: row.notes for row in rows}),
-        unserved=unserved,
+        unserved=group_notes({name: map(str, each.unserved) for name, each in statuses.items()}),
         failing_services=failing,
-        past_failures=past,
+        past_failures=merge_failing(
+            {name: each.past_failures for name, each in statuses.items()}, names
+        ),
     )
 
 
-def _ejection_verdict(statuses: Iterable[Status]) -> str:
-    """Name the ejected nodes, since those that report a problem are the ones that still work."""
-    names = sorted({truncate(name) for status in statuses for name in status.other_nodes.ejected})
-    return f"ejected as unreachable: {abbreviate_list(names)}" if names else ""
+def _observations(node: ClusterNode, response: Status | NoResponse) -> Observations | NoResponse:
+    if isinstance(response, NoResponse):
+        return response
+    problems = agent_statements(response)
+    if node.agent and not node.agent.is_ready:
+        problems = problems or [Statement(Rank.PROBLEM, _NOT_READY)]
+    return Observations(problems, response.other_nodes.ejected, not_ejected(response))
 
 
 def _node_row(
-    node: ClusterNode, response: Status | NoResponse, versions: Mapping[str, str]
+    node: ClusterNode,
+    response: Status | NoResponse,
+    versions: Mapping[str, str],
+    down: Sequence[str],
 ) -> NodeRow:
     pod = node.agent.name if node.agent else ""
     if isinstance(response, NoResponse):
-        return NodeRow(
-            node=node.name, health=response.cause.value, version=response.version, pod=pod
-        )
+        health, version = response.cause.value, response.version
+        is_down = node.name in down
+        return NodeRow(node=node.name, health=health, version=version, pod=pod, is_down=is_down)
 
     problems = tuple(map(truncate, unique(_problems(response))))
-    health = "Degraded" if problems else HEALTHY
+    health = HEALTHY if response.state is AgentState.HEALTHY else _DEGRADED
     if node.agent and not node.agent.is_ready:
-        health, problems = "NotReady", problems or ("the agent's pod is not ready",)
+        health, problems = "NotReady", problems or (_NOT_READY,)
 
     families = response.families
     quarantined = {item.service for family in families for item in family.quarantined}
@@ -180,7 +190,7 @@ def _node_row(
 
 def _notes(status: Status) -> Iterator[str]:
     for condition in status.conditions:
-        if not condition.degrades:
+        if not is_own_problem(condition):
             yield from condition.brief_details
     unserved = {(part.object, part.reason) for part in status.unserved}
     for invalid in status.invalid_objects:
@@ -197,34 +207,60 @@ def _notes(status: Status) -> Iterator[str]:
 
 
 def _problems(status: Status) -> Iterator[str]:
-    """Yield an unhealthy agent's summary followed by the details, or nothing if it is healthy."""
-    if status.state is AgentState.HEALTHY:
-        return
-    yield status.summary or status.state.value
-    for condition in status.conditions:
-        if condition.degrades:
-            yield condition.summary
-            yield from condition.brief_details
+    """Yield the summary and details of each thing that is wrong with an agent's own node."""
+    if status.state is not AgentState.HEALTHY and not any(c.degrades for c in status.conditions):
+        yield status.summary or status.state.value
+    for condition in filter(is_own_problem, status.conditions):
+        yield condition.summary
+        yield from condition.brief_details
 
 
 def _seconds_between(earlier: str, later: str) -> int | None:
     """Return the seconds between two RFC 3339 timestamps, or None if either is empty or invalid."""
-    try:
-        difference = dt.datetime.fromisoformat(later) - dt.datetime.fromisoformat(earlier)
-    except ValueError, TypeError:  # TypeError: only one has a time zone
-        return None
-    return max(0, int(difference.total_seconds()))
+    start, end = parse_time(earlier), parse_time(later)
+    return None if start is None or end is None else max(0, int(end - start))
 
 
-def _cells(row: NodeRow) -> list[str]:
-    age = None if row.sync_age is None else format_age(row.sync_age)
-    state = (row.health, age, row.pending, row.quarantined, row.ejected)
-    wide = (row.services, row.endpoints, truncate(row.failover), row.pod)
-    values = (row.node, row.mode, row.version, *state, *wide)
-    return ["-" if value in {None, ""} else str(value) for value in values]
+def _node_table(rows: Sequence[NodeRow], *, wide: bool) -> Iterator[Line]:
+    """Yield the table of nodes. Without ``wide``, it has only the counts that show a problem."""
+    cells = [_cells(row) for row in rows]
+    columns = ["NODE", "MODE", "VERSION", "HEALTH"]
+    if any(row.problems and row.pending for row in rows):
+        columns += ["SYNCED", "PENDING"]
+    if any(row.quarantined for row in rows):
+        columns += ["QUARANTINED"]
+    if wide:
+        columns = list(cells[0])
+    texts = ([each[column] for column in columns] for each in cells)
+    return table(columns, list(zip(texts, map(_row_style, rows), strict=True)))
+
+
+def _cells(row: NodeRow) -> dict[str, str]:
+    values = {
+        "NODE": row.node,
+        "MODE": row.mode,
+        "VERSION": row.version,
+        "HEALTH": _health(row),
+        "SYNCED": None if row.sync_age is None else format_age(row.sync_age),
+        "PENDING": row.pending,
+        "QUARANTINED": row.quarantined,
+        "EJECTED": row.ejected,
+        "SERVICES": row.services,
+        "ENDPOINTS": row.endpoints,
+        "FAILOVER": truncate(row.failover),
+        "POD": row.pod,
+    }
+    return {name: "-" if value in {None, ""} else str(value) for name, value in values.items()}
+
+
+def _health(row: NodeRow) -> str:
+    """Return the table's word for a node, which blames a dead one and not those that avoid it."""
+    if row.is_down:
+        return "Down"
+    return HEALTHY if row.health == _DEGRADED and not row.problems else row.health
 
 
 def _row_style(row: NodeRow) -> str:
-    if row.problems:
+    if row.problems or row.is_down:
         return "red"
-    return "" if row.health == HEALTHY else "yellow"
+    return "" if _health(row) == HEALTHY else "yellow"

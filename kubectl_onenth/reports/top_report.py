@@ -6,18 +6,24 @@ import msgspec
 
 from agent.addresses import split_endpoint
 from agent.diagnostics.top.statistics import EndpointRow, Row, format_served
+from agent.first_line import Rank, Statement, first_line
 from agent.linux.nft.chain import MAX_COMMENT
-from agent.proxy.state.failures import OUTAGE_REASONS
 from agent.report.status.document import FailingService
+from agent.report.status.statements import failure_statements
 from agent.text import pluralize, truncate
+from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.objects.service_facts import ServiceFacts
-from kubectl_onenth.reports.cluster_report import ClusterReport, assess
+from kubectl_onenth.reports.cluster_report import (
+    ClusterReport,
+    overall_result,
+    sample_suffix,
+    unchecked_nodes,
+    unchecked_statements,
+)
 from kubectl_onenth.reports.failing_services import (
-    ClientNames,
     FailingRow,
     check_failing,
     failing_lines,
-    failing_verdict,
     merge_failing,
 )
 from kubectl_onenth.reports.lines import (
@@ -28,6 +34,7 @@ from kubectl_onenth.reports.lines import (
     section,
     table,
 )
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.responses import (
     NoResponse,
     check_counts,
@@ -136,7 +143,8 @@ def top_report(
     responses: Mapping[str, NodeConnections | NoResponse],
     name: str,
     service: ServiceFacts | None,
-    clients: ClientNames,
+    clients: PodNames,
+    sample: NodeSample | None,
 ) -> TopReport:
     """Sum the nodes' connection counts for the selected Services.
 
@@ -147,6 +155,7 @@ def top_report(
         service: The selected Service, used to look up each endpoint's pod and node. None unless
             ``name`` refers to a single Service.
         clients: Names the clients whose connections fail.
+        sample: The nodes that were asked, unless all were.
     """
     results = successful_responses(responses)
     rows = [
@@ -161,19 +170,24 @@ def top_report(
     )
     ports = _sum_ports(rows, service)
 
-    verdict = failing_verdict(failing) or _verdict(ports, list(results), len(responses))
-    if service and any(row.reason in OUTAGE_REASONS for row in failing):
-        verdict = "connections fail"  # the line starts with the Service's name
+    statements = list(failure_statements(failing))
     if service and service.is_dns_only:
-        verdict = "connections are not counted, because the Service has no cluster IP"
+        text = "connections are not counted, because the Service has no cluster IP"
+        statements = [Statement(Rank.CAUSE, text)]
+    elif statements and statements[0].rank is Rank.OUTAGE:
+        if service:  # the line starts with its name
+            statements[0] = Statement(Rank.OUTAGE, "connections fail", detail=statements[0].detail)
+    else:
+        statements.append(Statement(Rank.OUTAGE, _verdict(ports, list(results), len(responses))))
+    unchecked = unchecked_nodes(responses.items())
     scope = name if "/" in name else f"namespace {name}" if name else "all namespaces"
+    statements += unchecked_statements(unchecked)
+    has_faults = any(port.has_failures for port in ports)
     return TopReport(
-        *assess(
-            f"{scope}: {verdict}",
-            responses.items(),
-            has_faults=any(port.has_failures for port in ports),
-            needs_all_nodes=False,
-        ),
+        first_line(statements, scope=scope, suffix=sample_suffix(sample)),
+        overall_result(responses.items(), has_faults=has_faults, needs_all_nodes=False),
+        unchecked,
+        sample=sample,
         ports=ports,
         failing_services=failing,
     )

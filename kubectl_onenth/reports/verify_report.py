@@ -4,22 +4,37 @@ The plugin runs ``onenth verify`` on each node. This module merges the results, 
 once with the affected nodes.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
 from agent.diagnostics.probe.model import SuspectAddress
+from agent.first_line import Rank, Statement, first_line
 from agent.report.checks.findings import Finding
-from agent.report.status.document import UnservedPart
-from agent.text import abbreviate_list, in_namespace, pluralize, truncate, unique
+from agent.report.status.document import ActiveCondition, FailingService, UnservedPart
+from agent.report.status.statements import (
+    condition_statements,
+    finding_statements,
+    unserved_statements,
+)
+from agent.text import in_namespace, pluralize, truncate, unique
+from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.reports.causes import Observations, cluster_statements
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     NodeNote,
     OverallResult,
-    assess,
     group_nodes,
     group_notes,
     note_lines,
+    overall_result,
+    unchecked_nodes,
+)
+from kubectl_onenth.reports.failing_services import (
+    FailingRow,
+    check_failing,
+    failing_lines,
+    merge_failing,
 )
 from kubectl_onenth.reports.lines import (
     MAX_ITEMS,
@@ -29,6 +44,7 @@ from kubectl_onenth.reports.lines import (
     node_list,
     paragraph,
 )
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.responses import (
     CommandOutput,
     InvalidResponseError,
@@ -36,7 +52,6 @@ from kubectl_onenth.reports.responses import (
     decode_json,
     successful_responses,
 )
-from kubectl_onenth.reports.unserved import merge_unserved
 
 #: A node probes no more addresses than this. Each one that it reports can cost API requests.
 _MAX_SUSPECTS = 12
@@ -51,6 +66,12 @@ class NodeVerification(msgspec.Struct, frozen=True):
     unserved: tuple[UnservedPart, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
+    conditions: tuple[ActiveCondition, ...] = ()
+    ejected_nodes: tuple[str, ...] = ()
+    failing_services: tuple[FailingService, ...] = ()
+
+    def __post_init__(self) -> None:
+        check_failing(self.failing_services)
 
 
 def decode_verification(output: CommandOutput) -> NodeVerification:
@@ -85,12 +106,14 @@ class VerifyReport(ClusterReport, frozen=True):
     """The merged results of ``onenth verify`` from all nodes that responded.
 
     Attributes:
+        failing_services: They don't affect the result, since the nodes may be in order.
         other_namespaces: The number of findings hidden by the namespace filter.
         inconclusive: The probes that failed without proving that their node is to blame.
         not_checked: The checks that responding nodes were unable to perform.
     """
 
     findings: list[SharedFinding]
+    failing_services: list[FailingRow]
     other_namespaces: int
     inconclusive: list[NodeNote]
     unserved: list[NodeNote]
@@ -105,6 +128,7 @@ class VerifyReport(ClusterReport, frozen=True):
             hidden = pluralize(self.other_namespaces, "finding")
             yield Line()
             yield Line(f"{hidden} in other namespaces (-A shows all)", "yellow")
+        yield from failing_lines(self.failing_services, wide=wide)
         yield from note_lines("Inconclusive", self.inconclusive, wide=wide)
         yield from note_lines("Not served", self.unserved, wide=wide)
         yield from note_lines("Warnings", self.warnings, wide=wide)
@@ -112,58 +136,79 @@ class VerifyReport(ClusterReport, frozen=True):
 
 
 def verify_report(
-    responses: Mapping[str, NodeVerification | NoResponse],
+    responses: Mapping[ClusterNode, NodeVerification | NoResponse],
     namespace: str,
+    names: PodNames,
     is_isolated: Callable[[str], bool],
 ) -> VerifyReport:
     """Merge the nodes' results into one report.
 
     Args:
-        responses: Each node's result, or the reason there is none, keyed by node name.
-        namespace: Hide findings about Services outside this namespace; empty to show all. Findings
+        responses: Each node's result, or the reason there is none.
+        namespace: Hide what is about Services outside this namespace; empty to show all. Findings
             that aren't about a particular Service are always shown.
+        names: Names the pods whose connections fail.
         is_isolated: Takes a Service's name, and returns whether a NetworkPolicy selects its pods.
     """
-    results = successful_responses(responses)
+    by_name = {node.name: response for node, response in responses.items()}
+    results = successful_responses(by_name)
     all_findings = _shared_findings(results)
-    findings = [
-        shared for shared in all_findings if in_namespace(shared.finding.service, namespace)
-    ]
-    gaps = group_notes({node: result.not_checked for node, result in results.items()})
-    verdict = _verdict(findings, list(results), total=len(responses), has_gaps=bool(gaps))
-    inconclusive = group_notes({node: result.inconclusive for node, result in results.items()})
-    if inconclusive and not findings:
-        nodes = list({node for note in inconclusive for node in note.nodes})
-        verdict = f"no findings, but probes failed on {format_node_count(nodes, len(responses))}"
+    findings = [each for each in all_findings if in_namespace(each.finding.service, namespace)]
+    observed = {node: _observations(response, namespace) for node, response in responses.items()}
+    failing = merge_failing(
+        {node.name: each.failures for node, each in successful_responses(observed).items()}, names
+    )
+    unserved = {
+        node: [part for part in result.unserved if in_namespace(part.object, namespace)]
+        for node, result in results.items()
+    }
     suspects = unique(
         truncate(each.address)
         for result in results.values()
         for each in result.suspects[:_MAX_SUSPECTS]
         if not (findings or (each.is_silent and is_isolated(each.service.partition(":")[0])))
     )
+    gaps = group_notes({node: result.not_checked for node, result in results.items()})
+
+    statements = cluster_statements(observed, names)
+    statements += unserved_statements(part for parts in unserved.values() for part in parts)
     if suspects:
-        verdict += f", and connections to {abbreviate_list(suspects)} may fail"
-    refused, unserved = merge_unserved(
-        {
-            node: [part for part in result.unserved if in_namespace(part.object, namespace)]
-            for node, result in results.items()
-        }
+        statements.append(Statement(Rank.PROBLEM, "connections to", suspects, "may fail"))
+    elif not findings and (nodes := [node for node in results if results[node].inconclusive]):
+        statements.append(Statement(Rank.UNKNOWN, "some probes failed on", nodes, noun="node"))
+    extent = " in what was checked" if gaps else ""
+    all_clear = f"no problems found{extent} on {format_node_count(list(results), len(responses))}"
+    verdict = first_line(
+        statements,
+        all_clear=all_clear if results else "no node responded",
+        scope=f"namespace {namespace}" if namespace else "",
     )
-    verdict = "; ".join(filter(None, (verdict, refused)))
-    scope = f"namespace {namespace}: " if namespace else ""
-    verdict, overall, unchecked = assess(
-        scope + verdict, responses.items(), has_faults=bool(findings), needs_all_nodes=False
-    )
+
+    overall = overall_result(by_name.items(), has_faults=bool(findings), needs_all_nodes=False)
     return VerifyReport(
         verdict,
         OverallResult.INCOMPLETE if suspects else overall,
-        unchecked,
+        unchecked_nodes(by_name.items()),
         findings=findings,
+        failing_services=failing,
         other_namespaces=len(all_findings) - len(findings),
-        inconclusive=inconclusive,
-        unserved=unserved,
+        inconclusive=group_notes({node: result.inconclusive for node, result in results.items()}),
+        unserved=group_notes({node: map(str, parts) for node, parts in unserved.items()}),
         warnings=group_notes({node: result.warnings for node, result in results.items()}),
         not_checked=gaps,
+    )
+
+
+def _observations(
+    result: NodeVerification | NoResponse, namespace: str
+) -> Observations | NoResponse:
+    if isinstance(result, NoResponse):
+        return result
+    findings = (each for each in result.findings if in_namespace(each.service, namespace))
+    return Observations(
+        [*finding_statements(findings), *condition_statements(result.conditions)],
+        result.ejected_nodes,
+        [each for each in result.failing_services if in_namespace(each.service, namespace)],
     )
 
 
@@ -177,19 +222,6 @@ def _shared_findings(results: Mapping[str, NodeVerification]) -> list[SharedFind
             examples.setdefault(identity, finding)
             pairs.append((node, identity))
     return [SharedFinding(nodes, examples[key]) for key, nodes in group_nodes(pairs).items()]
-
-
-def _verdict(
-    findings: Sequence[SharedFinding], checked: Sequence[str], *, total: int, has_gaps: bool
-) -> str:
-    """Return the report's headline. ``has_gaps`` means that some checks could not be run."""
-    if findings:
-        nodes = list({node for shared in findings for node in shared.nodes})
-        return f"{pluralize(len(findings), 'finding')} on {format_node_count(nodes, total)}"
-    if not checked:
-        return "no node responded"
-    extent = " in what was checked" if has_gaps else ""
-    return f"no problems found{extent} on {format_node_count(checked, total)}"
 
 
 def _finding_lines(shared: SharedFinding, *, wide: bool) -> Iterator[Line]:

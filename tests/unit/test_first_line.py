@@ -65,3 +65,12 @@ def test_the_line_fits_whatever_the_length_of_ordinary_names(length: int) -> Non
     names = [letter * length for letter in "abcde"]
     statements = [Statement(rank, "something is at", names, noun="node") for rank in Rank]
     assert len(first_line(statements)) <= MAX_CHARS
+
+
+@pytest.mark.parametrize(
+    ("length", "line"), [(10, "{0}: because; {1}"), (55, "{0}; {1}")], ids=["room", "no room"]
+)
+def test_a_detail_gives_way_to_another_problem(length: int, line: str) -> None:
+    first, second = "a" * length, "b" * 60
+    statements = [Statement(Rank.CAUSE, first, detail="because"), Statement(Rank.OUTAGE, second)]
+    assert first_line(statements) == line.format(first, second)

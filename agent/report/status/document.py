@@ -235,6 +235,7 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     past_failures: tuple[FailingService, ...] = ()  # those that have ended within the last hour
     failures_not_counted: str = ""  # why that list may be empty although Services fail
     invalid_flows: tuple[InvalidFlow, ...] = ()  # the latest few
+    first_line: str = ""  # that of ``onenth status``; only ``/statusz`` fills it in
 
     def without_clients(self) -> Status:
         """Return a copy that doesn't tell which addresses called which Services."""

@@ -28,6 +28,7 @@ from agent.linux.subprocess_runner import PYTHON_MODULE, ChildProcess, python_en
 from agent.report.http.local_http import is_trusted
 from agent.report.http.responses import JSON, TEXT, Document, Handler, header, text
 from agent.report.status.document import Status
+from agent.report.status.statements import status_line
 
 _TOP = ("/usr/bin/nice", "-n10", *PYTHON_MODULE, "agent", "top")
 #: In a large cluster, reading the endpoints of every idle Service would take seconds.
@@ -81,6 +82,7 @@ def _page_handler(status: Callable[[str], Status]) -> Handler:
         if "text/html" in header(request, hdrs.ACCEPT):
             return web.Response(text=page, content_type="text/html", headers=headers)
         full = status(request.query.get("about", ""))
+        full = msgspec.structs.replace(full, first_line=status_line(full))
         public = full.without_clients()
         shown = full if full == public or _is_from_root(request) else public
         return web.Response(body=msgspec.json.encode(shown), content_type=JSON)

@@ -54,8 +54,9 @@ def endpoint_row(ip: str, per_second: float, total: int = 0, **fields: Any) -> E
 
 
 def table_rows(output: str) -> list[list[str]]:
-    """Return the rows of the table in ``output``, split on whitespace and without the header."""
-    return [line.split() for line in output.split("\n\n")[1].splitlines()[1:]]
+    """Return the rows of the table of nodes, split on whitespace and without the header."""
+    table = output.partition("\nNODE ")[2].partition("\n\n")[0]
+    return [line.split() for line in table.splitlines()[1:]]
 
 
 def test_verify_lists_a_finding_once_with_its_nodes(cluster: ExecCluster) -> None:
@@ -64,7 +65,7 @@ def test_verify_lists_a_finding_once_with_its_nodes(cluster: ExecCluster) -> Non
     result = kubectl_onenth(cluster, "verify")
 
     assert result.stdout.splitlines()[:4] == [
-        "namespace shop: 1 finding on 2 of 3 nodes",
+        "namespace shop: the agent had to repair changed rules on a and c: shop/web",
         "",
         "shop/web: IPv4 nat KUBE-SVC-67NZLRHBNDSAWJRO [drift-repaired]",
         "  a, c: it was missing",
@@ -97,7 +98,7 @@ def test_verify_does_not_count_an_unchecked_node_as_healthy(cluster: ExecCluster
 
     result = kubectl_onenth(cluster, "verify", "-A")
 
-    assert result.stdout.startswith("no problems found on 2 of 3 nodes; 1 node not checked\n")
+    assert result.stdout.startswith("there is no agent on other\n")
     assert result.exit_code == 2
 
 
@@ -141,17 +142,14 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
 
     result = kubectl_onenth(cluster, "status")
 
-    assert result.stdout.startswith(
-        "problems on 2 of 7 nodes; ejected as unreachable: node-2, node-3; 3 nodes not checked\n"
-    )
     assert table_rows(result.stdout) == [
-        ["node-1", "nftables", build_version(), "Degraded", "12s", "3", "1", "2"],
-        ["node-2", "-", "-", "NoAgent", "-", "-", "-", "-"],
-        ["node-3", "-", "-", "NotRunning", "-", "-", "-", "-"],
-        ["node-4", "iptables", build_version(), "NotReady", "12s", "0", "0", "0"],
-        ["node-5", "-", "9.9.9", "OtherVersion", "-", "-", "-", "-"],
-        ["node-9", "iptables", "0.3.0+0a1b", "Healthy", "12s", "0", "0", "0"],
-        ["node-10", "iptables", build_version(), "Healthy", "3h", "0", "0", "0"],
+        ["node-1", "nftables", build_version(), "Degraded", "12s", "3", "1"],
+        ["node-2", "-", "-", "NoAgent", "-", "-", "-"],
+        ["node-3", "-", "-", "NotRunning", "-", "-", "-"],
+        ["node-4", "iptables", build_version(), "NotReady", "12s", "0", "0"],
+        ["node-5", "-", "9.9.9", "OtherVersion", "-", "-", "-"],
+        ["node-9", "iptables", "0.3.0+0a1b", "Healthy", "12s", "0", "0"],
+        ["node-10", "iptables", build_version(), "Healthy", "3h", "0", "0"],
     ]
     assert result.exit_code == 2
 
@@ -170,9 +168,9 @@ def test_status_names_ejected_and_unanswered_nodes(cluster: ExecCluster) -> None
 
     output = kubectl_onenth(cluster, "status").stdout
 
-    assert output.splitlines()[0].endswith("; ejected as unreachable: dead")
+    assert output.splitlines()[0] == "dead is unreachable from 2 nodes: a, b"
     assert "a, b: ejected unreachable nodes: dead\n" in output
-    assert "Notes\n  a, b: no reply to probes from hidden: " in output
+    assert "\n  a, b: no reply to probes from hidden: " in output
 
 
 def test_status_names_unprotected_nodes(cluster: ExecCluster) -> None:
@@ -204,10 +202,20 @@ def test_status_succeeds_even_if_agents_report_problems(cluster: ExecCluster) ->
 
     result = kubectl_onenth(cluster, "status")
 
-    assert result.stdout.endswith(
-        "Problems\n  a, b: Syncs are failing: rules are out of date\n  a, b: locked\n"
-    )
+    problems = "Problems\n  a, b: Syncs are failing: rules are out of date\n  a, b: locked"
+    assert result.stdout.split("\n\n")[1] == problems
     assert result.exit_code == 0
+
+
+@pytest.mark.parametrize(("output", "is_shown"), [("text", False), ("wide", True)])
+def test_the_counts_of_healthy_nodes_need_wide(
+    cluster: ExecCluster, output: str, *, is_shown: bool
+) -> None:
+    cluster.reset([FakeNode("a", printing(agent_status(Service=1)))])
+
+    text = kubectl_onenth(cluster, "status", "-o", output).stdout
+
+    assert {column in text for column in ("SYNCED", "PENDING", "QUARANTINED")} == {is_shown}
 
 
 def test_a_pending_change_is_healthy(cluster: ExecCluster) -> None:

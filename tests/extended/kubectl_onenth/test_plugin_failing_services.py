@@ -3,25 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.report.status.document import POLICY_HINT, FailingService
+from agent.report.status.document import POLICY_HINT
 from kubectl_onenth.terminal import Terminal
 from tests.support.kubectl_onenth.exec_cluster import FakeNode, pod
 from tests.support.kubectl_onenth.plugin import agent_status, kubectl_onenth, printing, web_objects
-
-
-def failing(service, reason="no_endpoints", *, connections=30, age=10, idle=5, **fields):
-    since = "2026-01-31T12:04:50Z"
-    return FailingService(
-        service,
-        "80/TCP",
-        reason,
-        connections,
-        age,
-        idle,
-        target=f"{service}:http",
-        since=since,
-        **fields,
-    )
+from tests.support.report.failures import failing
 
 
 def node(name, *services, **fields):
@@ -42,7 +28,7 @@ def test_failures_are_merged_over_the_nodes_and_leave_the_exit_status_alone(clus
     result = kubectl_onenth(cluster, command)
 
     first, *lines = result.stdout.splitlines()
-    assert first.endswith(" connections fail to shop/web")
+    assert first.endswith("connections fail to shop/web: no ready endpoints")
     header = lines.index("SERVICE    PORT    REASON        CONNECTIONS  SINCE  LAST  NODES")
     assert lines[header + 1 : header + 3] == [
         "shop/web   80/TCP  no_endpoints  60           5m     1s    a, b",
@@ -60,7 +46,7 @@ def test_ended_outages_follow_the_ongoing_ones_and_stay_off_the_first_line(clust
 
     first, *lines = kubectl_onenth(cluster, "status").stdout.splitlines()
 
-    assert first == "healthy on all 2 nodes; connections fail to shop/web"
+    assert first == "connections fail to shop/web: no ready endpoints"
     assert lines[lines.index("Ended in the last hour") + 1 :] == [
         "SERVICE  PORT    REASON        CONNECTIONS  BEGAN    ENDED    NODES",
         "shop/db  80/TCP  no_endpoints  60           15m ago  5m ago   a, b",
@@ -70,7 +56,10 @@ def test_ended_outages_follow_the_ongoing_ones_and_stay_off_the_first_line(clust
 
 @pytest.mark.parametrize(
     ("reason", "clause"),
-    [("wrong_node", ""), ("wrong_port", "; nothing serves calls to shop/web 80/TCP")],
+    [
+        ("wrong_node", ""),
+        ("wrong_port", "; nothing serves calls to shop/web 80/TCP (no such port)"),
+    ],
 )
 def test_first_line_blames_no_service_for_a_call_to_the_wrong_place(cluster, reason, clause):
     cluster.reset([node("a", failing("shop/web", reason))])
@@ -119,11 +108,48 @@ def test_top_looks_up_clients_once_for_several_refreshes(cluster, monkeypatch):
 
 def test_pod_that_got_a_clients_ip_after_the_outage_is_not_blamed(cluster):
     past = failing("shop/web", idle=600, clients=("10.1.0.5",), until="2026-01-31T12:05:00Z")
-    newer = pod("cart-1", "a", "10.1.0.5")
-    newer["metadata"]["creationTimestamp"] = "2026-01-31T12:06:00Z"
-    cluster.reset([node("a", past_failures=(past,))], newer)
+    cluster.reset([node("a", past_failures=(past,))], created("cart-1", "12:06:00"))
 
     assert "\n  from 10.1.0.5\n" in kubectl_onenth(cluster, "status").stdout
+
+
+def created(name, time):
+    """Return a pod on the node a that has had the IP 10.1.0.5."""
+    owner = pod(name, "a", "10.1.0.5")
+    owner["metadata"]["creationTimestamp"] = f"2026-01-31T{time}Z"
+    return owner
+
+
+@pytest.mark.parametrize(
+    ("clients", "pods", "shown"),
+    [
+        (["10.1.0.5"], {"job": "12:00:00", "new": "12:05:40"}, "shop/job"),
+        (["10.1.0.5"], {"job": "12:00:00", "new": "12:05:28"}, "10.1.0.5"),
+        (["10.1.0.5"], {"job": "12:00:00", "new": "12:05:00"}, "shop/new"),
+        (["10.1.0.5"], {"new": "12:05:28"}, "shop/new"),
+        (["192.0.2.7", "10.1.0.5"], {"new": "12:05:00"}, "192.0.2.7, 10.1.0.5"),
+    ],
+    ids=[
+        "reused later",
+        "reused at about that time",
+        "reused earlier",
+        "new pod",
+        "earlier client",
+    ],
+)
+def test_a_pod_is_named_only_if_it_had_the_ip_when_it_failed(cluster, clients, pods, shown):
+    """The failures were counted from 12:04:50 until 12:05:30."""
+    web = failing("shop/web", age=60, idle=20, clients=tuple(clients))
+    cluster.reset([node("a", web)], *(created(*each) for each in pods.items()))
+
+    assert f"\n  from {shown}\n" in kubectl_onenth(cluster, "status").stdout
+
+
+def test_a_silent_endpoint_on_another_node_is_shown_as_its_pod(cluster):
+    web = failing("shop/web", "unanswered", endpoints=("10.1.2.9",))
+    cluster.reset([node("a", web)], pod("web-1", "b", "10.1.2.9"))
+
+    assert "\n  no reply from shop/web-1\n" in kubectl_onenth(cluster, "status").stdout
 
 
 def test_top_shows_only_the_failures_of_the_selected_service(cluster):
@@ -131,7 +157,7 @@ def test_top_shows_only_the_failures_of_the_selected_service(cluster):
 
     output = kubectl_onenth(cluster, "top", "svc/web").stdout
 
-    assert output.startswith("shop/web: connections fail\n")
+    assert output.startswith("shop/web: connections fail: no ready endpoints\n")
     assert "web2" not in output
 
 
@@ -140,7 +166,9 @@ def test_top_does_not_blame_the_selected_service_for_a_call_to_a_wrong_port(clus
 
     output = kubectl_onenth(cluster, "top", "svc/web").stdout
 
-    assert output.startswith("shop/web: nothing serves calls to shop/web 80/TCP\n")
+    assert output.splitlines()[0].endswith(
+        "; nothing serves calls to shop/web 80/TCP (no such port)"
+    )
 
 
 def test_long_list_says_how_many_rows_it_leaves_out(cluster):

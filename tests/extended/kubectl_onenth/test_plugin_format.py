@@ -70,13 +70,14 @@ def test_an_agent_with_a_renamed_field_is_refused(
     assert "uses another format" in " ".join(kubectl_onenth(cluster, "status").stderr.split())
 
 
-def test_an_agent_of_0_2_0_is_refused_by_its_version(cluster: ExecCluster, tmp_path: Path) -> None:
-    cluster.reset([node_with(check_out(VERSION_0_2_0, tmp_path))])
+def test_an_agent_that_cannot_identify_itself_is_not_checked(cluster: ExecCluster) -> None:
+    unknown = CommandOutput(2, stderr=b"No such command 'identify'.")
+    cluster.reset([FakeNode("node-1", printing(agent_status()), identify=lambda _: unknown)])
 
     result = kubectl_onenth(cluster, "status")
 
     assert result.exit_code == 2
-    assert "Install version 0.2.0+" in " ".join(result.stderr.split())
+    assert result.stdout.startswith("could not check node-1: cannot determine the agent's version")
 
 
 def test_the_plugin_of_0_2_0_refuses_this_agent(cluster: ExecCluster, tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_a_node_with_kube_proxy_is_named_and_fails_nothing(cluster, command, age
 
     result = kubectl_onenth(cluster, *command.split())
 
-    assert result.stdout.splitlines()[0].endswith("; 1 node runs kube-proxy")
+    assert result.stdout.splitlines()[0].endswith("; kube-proxy serves node-2")
     assert "node-2: Services are handled by kube-proxy" in result.stdout
     assert result.exit_code == 0
 

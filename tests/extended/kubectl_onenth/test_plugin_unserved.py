@@ -32,7 +32,7 @@ def test_an_ignored_external_ip_is_on_the_first_line_and_leaves_the_exit_status(
 
     result = kubectl_onenth(cluster, *command)
 
-    assert result.stdout.splitlines()[0].endswith("; not served: 198.51.100.7 of shop/web")
+    assert result.stdout.splitlines()[0] == "not served: 198.51.100.7 of shop/web"
     assert "allowedExternalIPs" in result.stdout
     assert result.exit_code == 0
 

@@ -25,6 +25,7 @@ from agent.report.status.page import status_routes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
 from tests.support.report.conditions import active
+from tests.support.report.failures import failing
 from tests.support.report.reporting_harness import ReportingHarness
 from tests.support.report.serving import port_of
 
@@ -215,3 +216,18 @@ def test_status_names_unprotected_nodes(harness: ReportingHarness) -> None:
     text = " ".join(" ".join(as_text(replace(harness.status, other_nodes=nodes))).split())
 
     assert "other nodes 1 of 3 answer probes unprotected a, b: no address" in text
+
+
+@pytest.mark.parametrize(
+    ("fields", "line"),
+    [
+        ({}, "Healthy: rules are up to date"),
+        ({"failing_services": (failing("a/b", "recovered"),)}, "Healthy: rules are up to date"),
+        ({"failing_services": (failing("a/b"),)}, "connections fail to a/b: no ready endpoints"),
+        ({"other_nodes": OtherNodes(ejected=("w1",))}, "w1 is unreachable"),
+    ],
+)
+def test_the_first_line_says_healthy_only_if_nothing_contradicts_that(
+    harness: ReportingHarness, fields: dict[str, object], line: str
+) -> None:
+    assert next(as_text(replace(harness.status, **fields))) == line

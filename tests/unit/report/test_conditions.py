@@ -7,13 +7,16 @@ import re
 
 import pytest
 import structlog.testing
+from msgspec.structs import replace
 
 from agent.cli.status import as_text
 from agent.diagnostics.verify import Verification, condition_warnings
 from agent.proxy.state.model import FailoverLevel
 from agent.report.conditions import CONDITIONS, FailoverCondition, ProxyCondition
 from agent.report.status.document import AgentState
+from agent.report.status.statements import is_own_problem
 from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.status_report import status_report
 from tests.support.report.conditions import provoke
 from tests.support.report.reporting_harness import ReportingHarness
@@ -65,9 +68,12 @@ def test_the_plugin_shows_it(harness, condition):
     provoke(harness, condition)
     (active,) = harness.status.conditions
 
-    report = status_report([(ClusterNode(name="a"), harness.status)])
+    report = status_report(
+        {ClusterNode(name="a"): harness.status}, PodNames(lambda *_, **__: ()), {}
+    )
 
-    assert mentions(" ".join(line.text for line in report.lines(wide=True)), active)
+    text = " ".join(line.text for line in report.lines(wide=True))
+    assert mentions(text, replace(active, degrades=is_own_problem(active)))
 
 
 @every_condition

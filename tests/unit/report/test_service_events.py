@@ -18,6 +18,7 @@ from agent.report.conditions import ProxyCondition
 from agent.report.http.http_server import Listener
 from agent.report.service_events import ServiceEvents, count_nodes
 from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.status_report import status_report
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, upsert
@@ -186,7 +187,9 @@ def test_local_services_are_named_if_pods_are_not_recognized() -> None:
         ("PodsUnrecognized", "IPv4")
     ]
     assert "affected shop/web: pods are not" in " ".join(" ".join(as_text(status)).split())
-    (row,) = status_report([(ClusterNode(name="node"), status)]).nodes
+    (row,) = status_report(
+        {ClusterNode(name="node"): status}, PodNames(lambda *_, **__: ()), {}
+    ).nodes
     assert row.notes[0].startswith("shop/web: pods are not recognized")
     assert harness.metric("onenth_unreachable_local_services", ip_family="IPv4") == 1
     assert len(harness.events("pods are not recognized, which affects Local Services")) == 1

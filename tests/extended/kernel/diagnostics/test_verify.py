@@ -233,12 +233,12 @@ def test_text_output_names_the_chain_and_the_repair(iptables_agent: RunningAgent
 
     lines = run_onenth(iptables_agent.namespace, "verify").stdout.splitlines()
 
-    assert lines[-5:] == [
+    assert lines[:5] == [
+        "the agent had to repair changed rules: default/web",
+        "",
         "default/web",
         f"  IPv4 nat {SVC} [drift-repaired]",
         "    its content was changed; the agent has repaired this",
-        "",
-        "1 finding",
     ]
     assert iptables_agent.logged(REPAIRED)[-1]["first"] == [f"nat {SVC}: changed (default/web)"]
 

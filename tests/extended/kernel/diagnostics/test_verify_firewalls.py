@@ -119,7 +119,7 @@ def test_a_rule_that_only_stops_a_made_up_address_is_inconclusive(
     assert (report["findings"], report["ok"]) == ([], "saddr" in rule)
 
 
-def test_the_last_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
+def test_the_first_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
     rule = "PREROUTING -t raw -p tcp --dport 30080 -j DROP"
     node.run(["iptables-nft", "-I", *rule.split()])
     try:
@@ -127,7 +127,7 @@ def test_the_last_line_admits_that_a_probe_was_stopped(node: Namespace) -> None:
     finally:
         node.run(["iptables-nft", "-D", *rule.split()])
 
-    assert output.splitlines()[-1] == f"no findings, but connections to {NODE_PORT} may fail"
+    assert output.splitlines()[0] == f"connections to {NODE_PORT} may fail"
 
 
 @pytest.mark.parametrize(

@@ -185,7 +185,7 @@ def test_failing_family_without_services_leaves_the_node_healthy(
     status = " ".join(host.namespace.call(lambda: onenth("status")).output.split())
 
     assert [agent.get(path).status for path in ("/readyz", "/healthz", "/livez")] == [200] * 3
-    assert not status.startswith("Syncs are failing")
+    assert not status.startswith("syncs are failing")
     for text in (status.partition("latest events")[0], f"{line['error']} {line['remedy']}"):
         assert "injected" in text
         assert "set ipFamilies (--ip-families) to IPv4" in text

@@ -227,7 +227,7 @@ def test_denied_access_is_reported(host: Host, code: int) -> None:
     status = run_onenth(host.namespace, "status", check=True).stdout
 
     assert agent.get("/healthz").status == 200
-    assert re.search(rf"No updates from the API server for \d+ s: {code}", " ".join(status.split()))
+    assert re.search(rf"no updates from the API server for \d+ s: {code}", " ".join(status.split()))
     wait_nat_rules(agent, f"{POD_A}:8080", f"{POD_B}:8080")
 
 
