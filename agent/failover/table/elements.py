@@ -5,7 +5,7 @@ An element is a ``(set name, fields)`` pair. Most are keyed by a Service address
 or the counting of connections that get no endpoint. The maps hold its alternates.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from agent.addresses import Family
 from agent.failover.table import alternates, rules, sets
@@ -17,6 +17,7 @@ from agent.proxy.state.topology import ready_or_draining
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2
+_DNS_PORT = 53
 
 
 def all_elements(destinations: Destinations, current: Iterable[Element] = ()) -> set[Element]:
@@ -25,7 +26,7 @@ def all_elements(destinations: Destinations, current: Iterable[Element] = ()) ->
     ``current`` is the table's current contents. Alternates in it are kept if they are still valid.
     """
     of_services = service_elements(
-        destinations, alternates.by_destination(current), index=destinations
+        list(destinations), alternates.by_destination(current), index=destinations
     )
     return of_services | node_elements(destinations.node_ips)
 
@@ -36,7 +37,7 @@ def node_elements(node_ips: Iterable[str]) -> set[Element]:
 
 
 def service_elements(
-    destinations: Iterable[PortEndpoints],
+    destinations: Sequence[PortEndpoints],
     current: Mapping[SetKey, Mapping[str, str | int]],
     *,
     index: Destinations,
@@ -49,7 +50,7 @@ def service_elements(
         index: Provides the node's IPs and settings. Its name seeds the choice of alternates, so
             that nodes don't all send their retries to the same endpoints.
     """
-    elements: set[Element] = set()
+    elements = set(_dns_endpoints(destinations, index.node.failover))
     for destination in destinations:
         port = destination.port
         if port.cluster_ip:
@@ -69,6 +70,26 @@ def service_elements(
             if has_retries and key not in without_alternates:
                 elements.update(pool.fill(key, current.get(key, {})))
     return elements
+
+
+def _dns_endpoints(ports: Iterable[PortEndpoints], node_level: FailoverLevel) -> Iterator[Element]:
+    """Yield the endpoints of UDP port 53 on each cluster IP whose clients may skip them.
+
+    Queries are steered to the alternates of TCP port 53, so that must have the same endpoints.
+    """
+    dns = [each for each in ports if each.port.port == _DNS_PORT and each.port.cluster_ip]
+    tcp = {each.port.service: each.internal for each in dns if each.port.protocol == "tcp"}
+    for destination in dns:
+        port, endpoints = destination.port, destination.internal
+        can_skip = port.failover_on(node_level) >= FailoverLevel.EJECT and not port.affinity_seconds
+        can_steer = (
+            len(endpoints) >= _MIN_ENDPOINTS
+            and endpoints == tcp.get(port.service)
+            and len({endpoint.port for endpoint in endpoints}) == 1  # alternates share their port
+        )
+        if port.protocol == "udp" and can_skip and can_steer:
+            for endpoint in endpoints:
+                yield sets.DNS_ENDPOINTS, (port.cluster_ip, port.port, endpoint.ip)
 
 
 def _unavailable(destination: PortEndpoints, node: NodeConfig) -> Iterator[Element]:
@@ -106,9 +127,9 @@ def restricted_keys(destination: PortEndpoints, node_ips: Collection[str]) -> li
 
 
 def stale_alternates(
-    written: Iterable[Element], destinations: Iterable[PortEndpoints], node: NodeConfig
+    written: Collection[Element], destinations: Sequence[PortEndpoints], node: NodeConfig
 ) -> set[Element]:
-    """Return the alternate map elements that a change to a Service invalidates.
+    """Return the alternates and DNS endpoints that a change to a Service invalidates.
 
     ``written`` holds the Service's current elements, and ``destinations`` its ports after the
     change.
@@ -120,7 +141,9 @@ def stale_alternates(
         if retry_sets:
             for key, pool, _ in _address_pools(destination, ""):
                 stale.difference_update(pool.keep(key, current.get(key, {})))
-    return stale
+
+    dns_endpoints = {element for element in written if element[0] == sets.DNS_ENDPOINTS}
+    return stale | dns_endpoints.difference(_dns_endpoints(destinations, node.failover))
 
 
 def _set_names(
@@ -146,9 +169,13 @@ def _set_names(
     # the hints stop applying once the zone's last endpoint is ejected.
     endpoints = destination.serving if port.uses_cluster_endpoints else destination.usable
     can_eject = port.protocol != "sctp" and len(endpoints) >= _MIN_ENDPOINTS
-    if level >= FailoverLevel.EJECT and can_eject:
-        return retry_sets, [sets.level_set_name(FailoverLevel.EJECT, port.protocol)]
-    return retry_sets, []
+    if level < FailoverLevel.EJECT or not can_eject:
+        return retry_sets, []
+
+    eject_sets = [sets.level_set_name(FailoverLevel.EJECT, port.protocol)]
+    if port.affinity_seconds and port.protocol == "tcp":
+        eject_sets.append(sets.STICKY)
+    return retry_sets, eject_sets
 
 
 def _address_pools(

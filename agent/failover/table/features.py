@@ -12,7 +12,10 @@ class Feature(enum.Enum):
         "this kernel has no CONFIG_NF_CONNTRACK_TIMEOUT, so unanswered SYNs keep going to the same"
         " endpoint until it is ejected or removed; refused connections are still retried"
     )
-    REJECT = "this kernel has no CONFIG_NFT_REJECT, so connections to dead endpoints are not reset"
+    REJECT = (
+        "this kernel has no CONFIG_NFT_REJECT, so connections to dead endpoints are not reset"
+        " and TCP clients don't skip silent endpoints"
+    )
     RAW_SOCKETS = (
         "the agent has no NET_RAW capability, so connections to dead endpoints are not reset"
         " and nodes are probed only on TCP port 10250"

@@ -72,6 +72,7 @@ def replace_table(
         "eject": node.failover >= FailoverLevel.EJECT,
         "timeouts": Feature.TIMEOUTS not in missing,
         "reject": Feature.REJECT not in missing,
+        "skip": node.failover >= FailoverLevel.EJECT and Feature.REJECT not in missing,
     }
     names = {
         "MASQUERADE_MARK": f"{1 << node.masquerade_bit:#x}",

@@ -21,6 +21,8 @@ NODE_IPS = "node-ips"
 CLUSTER_IPS = "cluster-ips"
 EJECTED = "ejected"
 NOT_RANDOM = "not-random"
+STICKY = "sticky"
+DNS_ENDPOINTS = "dns-endpoints"
 #: One map per slot, from a destination to the IP of its alternate in that slot.
 ALTERNATES = tuple(f"alternate-{slot}" for slot in SLOTS)
 ALTERNATE_PORT = "alternate-port"  # maps a destination to the port that its alternates share
@@ -79,6 +81,8 @@ STATIC_SETS: dict[str, StaticSet] = {
     **_by_destination("no-local-endpoints-udp"),
     **_by_destination("eject-tcp"),
     **_by_destination("eject-udp"),
+    **_by_destination(STICKY),
+    DNS_ENDPOINTS: StaticSet((str, int, str)),
     EJECTED: StaticSet((str, str)),
 }
 #: The names of all maps that hold the IPs or ports of alternates.
