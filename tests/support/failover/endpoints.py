@@ -73,6 +73,8 @@ class Endpoint:
             drops.
         connects: The sequence numbers of those SYNs. A retransmitted SYN keeps its number, so there
             is one entry per connection attempt.
+        datagrams: The number of UDP packets received, including those that ``filter`` drops.
+        sources: The source IPs of the SYNs and UDP packets.
         pings: The number of ICMP echo requests received.
         syns_with_data: The number of SYNs that carried data (TCP Fast Open).
         accepted: The number of TCP connections accepted.
@@ -87,6 +89,8 @@ class Endpoint:
     is_unready: bool = False
     syns: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
     connects: set[int] = dataclasses.field(default_factory=set)
+    datagrams: int = 0
+    sources: set[str] = dataclasses.field(default_factory=set)
     pings: int = 0
     syns_with_data: int = 0
     accepted: int = 0
@@ -228,18 +232,22 @@ class Servers(contextlib.ExitStack):
         connection.close()
 
     def _count_packet(self, family: socket.AddressFamily, tap: socket.socket) -> None:
-        """Count a captured ping or SYN, and queue a copy of the SYN if its endpoint has a delay."""
+        """Count a ping, datagram or SYN, and queue a copy of a SYN if its endpoint has a delay."""
         packet = tap.recv(200)
         protocol, start, size = (9, 12, 4) if family == socket.AF_INET else (6, 8, 16)
         segment = packet[start + 2 * size :]
         ip = socket.inet_ntop(family, packet[start + size : start + 2 * size])
         if (packet[protocol], segment[0]) in _ECHO_REQUESTS and ip in self._endpoints:
             self._endpoints[ip].pings += 1
+        source = socket.inet_ntop(family, packet[start : start + size])
+        if packet[protocol] == socket.IPPROTO_UDP and ip in self._endpoints:
+            self._endpoints[ip].sources.add(source)
+            self._endpoints[ip].datagrams += 1
         if packet[protocol] != socket.IPPROTO_TCP or segment[13] & (SYN | ACK) != SYN:
             return
-        source = socket.inet_ntop(family, packet[start : start + size])
         source_port, port, sequence = struct.unpack_from("!HHI", segment)
         if endpoint := self._endpoints.get(ip):
+            endpoint.sources.add(source)
             endpoint.syns[port] += 1
             endpoint.connects.add(sequence)
             endpoint.syns_with_data += len(segment) > 4 * (segment[12] >> 4)

@@ -24,7 +24,7 @@ import socket
 import tempfile
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Self
@@ -35,7 +35,12 @@ from agent.addresses import Family
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from agent.diagnostics.top.failover import ejected_endpoints
+from agent.failover.table.elements import add_commands
+from agent.failover.table.reader import read_template
+from agent.failover.table.rules import replace_table
+from agent.failover.table.sets import Element
 from agent.proxy.cluster.objects import LABEL_ZONE
+from agent.proxy.state.model import FailoverLevel, NodeConfig
 from tests.support import objects
 from tests.support.failover.endpoints import CLOSE, Clients, Endpoint, Servers
 from tests.support.netns.running import RunningAgent, serve_api
@@ -294,14 +299,22 @@ class FailoverCluster(contextlib.ExitStack):
         self.api.put({**obj, "metadata": obj["metadata"] | {"annotations": annotations}})
         self.settle()
 
-    def set_endpoints(self, service: Service, endpoints: Sequence[Endpoint]) -> None:
-        """Replace the endpoints of a Service, and wait for its rules."""
+    def set_endpoints(
+        self,
+        service: Service,
+        endpoints: Sequence[Endpoint],
+        *,
+        protocols: Sequence[str] = _PROTOCOLS,
+        suffix: str = "1",
+    ) -> None:
+        """Replace the Service's EndpointSlice that has this ``suffix``, and wait for its rules."""
         self.api.put(
             objects.endpoint_slice(
                 service.name,
                 *map(_slice_entry, endpoints),
                 namespace=service.namespace,
-                ports=[{"name": p.lower(), "port": TARGET, "protocol": p} for p in _PROTOCOLS],
+                ports=[{"name": p.lower(), "port": TARGET, "protocol": p} for p in protocols],
+                suffix=suffix,
                 family=objects.FAMILIES[service.family],
             )
         )
@@ -431,6 +444,25 @@ class FailoverCluster(contextlib.ExitStack):
     def add_element(self, name: str, *fields: object) -> None:
         """Add an element to the set ``name`` in the IPv4 failover table, expiring in an hour."""
         self.nft(f"add element {TABLE} {name} {{ {' . '.join(map(str, fields))} timeout 1h }}")
+
+    def fill_sets(self, present: Iterable[Element], names: Iterable[str]) -> None:
+        """Rewrite the IPv4 table so that the sets in ``names`` are full. Stop the agent first.
+
+        Each is shrunk to a size of one and given a dummy element. ``present`` holds the elements
+        that the agent had written, which are carried over to the new table.
+        """
+        text = replace_table(
+            read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT), {}
+        )
+        text += add_commands(Family.V4, present)
+        for name in names:
+            declaration = re.search(rf"(?:set|map) {name} {{ typeof (.*?)( : ip daddr)?;.*", text)
+            assert declaration
+            text = text.replace(declaration[0], re.sub(r"size \d+", "size 1", declaration[0]))
+            key = " . ".join("0.0.0.1" if "addr" in f else "1" for f in declaration[1].split(" . "))
+            value = " : 0.0.0.1" if declaration[2] else ""
+            text += f"add element {TABLE} {name} {{ {key} timeout 1h{value} }}\n"
+        self.nft(text)
 
     def select(self, service: Service, *endpoints: Endpoint) -> None:
         """Override an IPv4 Service's TCP load balancing with round-robin over ``endpoints``.

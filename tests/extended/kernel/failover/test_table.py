@@ -13,7 +13,6 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -25,9 +24,8 @@ from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
 from agent.diagnostics.top.failover import refusing_endpoints
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.failover.table import elements, rules, sets
+from agent.failover.table import rules, sets
 from agent.failover.table.reader import FailoverTable, read_template
-from agent.failover.table.sets import Element
 from agent.failover.table.writer import TableWriter
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import SubprocessRunner
@@ -154,25 +152,6 @@ def test_refusal_by_a_host_port_does_not_bypass_source_ranges() -> None:
         assert cluster.outcomes(service, 3, "external load-balancer") == {REFUSED: 3}
 
 
-def fill_sets(cluster: FailoverCluster, present: Iterable[Element], names: Iterable[str]) -> None:
-    """Rewrite the IPv4 table so that the sets in ``names`` are full.
-
-    Each is shrunk to a size of one and given a dummy element. ``present`` holds the elements that
-    the agent had written, which are carried over to the new table.
-    """
-    text = rules.replace_table(
-        read_template(), NodeConfig(Family.V4, "", failover=FailoverLevel.EJECT), {}
-    )
-    text += elements.add_commands(Family.V4, present)
-    for name in names:
-        declaration = re.search(rf"set {name} {{ typeof (.*?);.*", text)
-        assert declaration
-        text = text.replace(declaration[0], re.sub(r"size \d+", "size 1", declaration[0]))
-        key = " . ".join("0.0.0.1" if "addr" in f else "1" for f in declaration[1].split(" . "))
-        text += f"add element {TABLE} {name} {{ {key} timeout 1h }}\n"
-    cluster.nft(text)
-
-
 def test_services_stay_reachable_with_full_sets() -> None:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         groups = [cluster.endpoints(2) for _ in range(3)]
@@ -191,7 +170,7 @@ def test_services_stay_reachable_with_full_sets() -> None:
             "slow accepting masqueraded",
             "refusing refused known-good replied-late steer-0 tried-1",
         ):
-            fill_sets(cluster, present, names.split())
+            cluster.fill_sets(present, names.split())
             with (
                 cluster.connect(slow, 3, path) as to_slow,
                 cluster.connect(refusing, 3, path) as to_refusing,
@@ -216,7 +195,7 @@ def test_connections_wait_for_slow_endpoints_even_if_the_slow_set_is_full() -> N
         service = cluster.service(endpoints)
         present = cluster.node.call(FailoverTable(Family.V4).elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
-        fill_sets(cluster, present, ["slow"])
+        cluster.fill_sets(present, ["slow"])
         cluster.outcomes(service, 1, "external node-port")
         with cluster.connect(service, 5, "external node-port") as clients:
             assert failures(clients.wait().elements()) == 0
@@ -254,7 +233,7 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
         # The next test covers the sets that only open connections use.
         handshake_sets = set(sets.ESSENTIAL_SETS) - {"silent", "stalled"}
         for names in [(), *zip(sorted(handshake_sets))]:
-            fill_sets(cluster, present, names)
+            cluster.fill_sets(present, names)
             cluster.outcomes(service, 1, udp=True)
             cluster.outcomes(plain, 1, "external node-port")
             cluster.outcomes(service, 1)
@@ -277,7 +256,7 @@ def test_rules_report_each_tally_if_it_is_full() -> None:
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
         for names in [(), *zip(sets.TALLIES.values())]:
-            fill_sets(cluster, present, names)
+            cluster.fill_sets(present, names)
             for service in (empty, closed, remote):
                 cluster.outcomes(service, 1, seconds=0.05)
             assert cluster.outcomes(retried, 1) == {healthy.ip: 1}
@@ -294,7 +273,7 @@ def test_rules_report_a_full_set_that_hides_a_stalled_connection(name: str) -> N
         cluster.callback(table.close)
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
-        fill_sets(cluster, present, [name])
+        cluster.fill_sets(present, [name])
         with cluster.connect(service, 1) as clients:
             clients.wait()
             dead.die()
@@ -344,7 +323,7 @@ def test_full_set_never_causes_an_unmasqueraded_retry() -> None:
         present = cluster.node.call(FailoverTable(Family.V4).elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
 
-        fill_sets(cluster, present, ["steer-masqueraded"])
+        cluster.fill_sets(present, ["steer-masqueraded"])
         assert cluster.outcomes(hashed, 1, path) == {REFUSED: 1}
 
         source = f"ip saddr {CLIENT_IPS[V4]}"
@@ -352,7 +331,7 @@ def test_full_set_never_causes_an_unmasqueraded_retry() -> None:
         for endpoint in silent:
             endpoint.die()
         for name in ("clients", "masqueraded"):
-            fill_sets(cluster, present, [name])
+            cluster.fill_sets(present, [name])
             with cluster.connect(round_robin, 1, path) as clients:
                 until(lambda: retransmissions(clients.sockets[0]) >= 2)
             assert unmasqueraded() == 0, name
