@@ -5,7 +5,7 @@ docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge
 - While dead endpoints remain listed, a connection fails all of its six attempts with probability
   (dead endpoints / all endpoints) ** 6.
 - Retries that are steered to an alternate don't update session affinity. While the agent is
-  stopped, retries continue without steering.
+  stopped, retries continue without steering, and nothing is skipped.
 - If a new pod reuses a dead pod's IP and replies to any client, nothing is reset. The old
   connections end when their clients next retransmit.
 - If a Service exceeds the endpoint limit, a removed endpoint can't be told from one that was left
@@ -17,9 +17,11 @@ docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge
 - At ``full``, a client with session affinity can move twice during a rollout: when its pod refuses
   a connection, and again when Kubernetes removes that pod.
 - Several brief outages count as one if the endpoint sends nothing in between.
-- New UDP flows avoid a dead node, but not a stopped pod. Below ``full``, a UDP client other than
-  DNS that reuses its source port follows the old conntrack entry to the dead node until that entry
-  expires, which by default takes two minutes without traffic.
+- Apart from DNS, new UDP flows avoid a dead node, but not a stopped pod. Below ``full``, such a
+  client that reuses its source port follows the old conntrack entry to the dead node until that
+  entry expires, which by default takes two minutes without traffic.
+- Clients that share a source IP skip together. While a client skips a DNS endpoint, all of its
+  queries are spread over the alternates at random, whatever the Service's algorithm.
 - The kernel answers probes, so a node whose processes are frozen isn't ejected.
 - ``source-hash`` isn't session affinity: its clients are retried and avoid ejected nodes, and then
   return to their usual endpoint.

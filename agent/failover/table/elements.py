@@ -1,8 +1,8 @@
 """Compute the desired set and map elements of the ``onenth-failover`` nftables table.
 
 An element is a ``(set name, fields)`` pair. Most are keyed by a Service address, which is either
-``(IP, port)`` or ``(node port,)``. Listing an address in a set turns on retries, ejection,
-or the counting of connections that get no endpoint. The maps hold its alternates.
+``(IP, port)`` or ``(node port,)``. Listing an address in a set turns on retries, ejection and
+skipping, or the counting of connections that get no endpoint. The maps hold its alternates.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

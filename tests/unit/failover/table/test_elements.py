@@ -27,10 +27,16 @@ from agent.failover.table.elements import (
     service_elements,
     stale_alternates,
 )
-from agent.failover.table.sets import ALTERNATE_MAPS, ALTERNATES, CLUSTER_IPS, Element
+from agent.failover.table.sets import (
+    ALTERNATE_MAPS,
+    ALTERNATES,
+    CLUSTER_IPS,
+    DNS_ENDPOINTS,
+    Element,
+)
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.settings import node_settings
-from agent.proxy.state.destinations import Destinations
+from agent.proxy.state.destinations import Destinations, PortEndpoints
 from agent.proxy.state.model import Algorithm, FailoverLevel
 from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from tests.support import decoded
@@ -231,3 +237,46 @@ def test_elements_are_rendered_as_sorted_nft_commands() -> None:
         "add element ip6 onenth-failover node-ips { fd00::2 }",
         "add element ip6 onenth-failover retry-tcp { fd00::1 . 80 }",
     ]
+
+
+def dns_ports(*endpoints: str, **service: Any) -> list[PortEndpoints]:
+    """Return the TCP and the UDP port 53 of a Service."""
+    ports = []
+    for protocol in ("TCP", "UDP"):
+        (destination,) = IndexedStore().put(*endpoints, protocol=protocol, **service).destinations
+        ports.append(replace(destination, port=replace(destination.port, port=53)))
+    return ports
+
+
+def dns_endpoints(ports: list[PortEndpoints]) -> set[Element]:
+    index = Destinations()
+    index.node = replace(index.node, failover=EJECT)
+    return {each for each in service_elements(ports, {}, index=index) if each[0] == DNS_ENDPOINTS}
+
+
+def test_dns_endpoints_include_those_that_are_not_alternates() -> None:
+    expected = {(DNS_ENDPOINTS, ("10.96.0.1", 53, ip)) for ip in MANY_IPS}
+    assert dns_endpoints(dns_ports(*MANY_IPS)) == expected
+
+
+@pytest.mark.parametrize(
+    "ports",
+    [
+        pytest.param(dns_ports(A), id="one endpoint"),
+        pytest.param(dns_ports(A, B)[1:], id="no TCP port"),
+        pytest.param([dns_ports(A, B, C)[0], dns_ports(A, B)[1]], id="other TCP endpoints"),
+        pytest.param([dns_ports(A, B, target_port=1)[0], dns_ports(A, B)[1]], id="other TCP port"),
+        pytest.param(dns_ports(A, B, failover="retry"), id="level retry"),
+        pytest.param(dns_ports(A, B, failover="full", **STICKY), id="session affinity"),
+    ],
+)
+def test_dns_endpoints_are_stale_once_they_cannot_be_skipped(ports: list[PortEndpoints]) -> None:
+    written = dns_endpoints(dns_ports(A, B))
+    node = replace(Destinations().node, failover=EJECT)
+    assert stale_alternates(written, ports, node) == written != dns_endpoints(ports) == set()
+
+
+def test_only_the_removed_dns_endpoint_is_stale() -> None:
+    node = replace(Destinations().node, failover=EJECT)
+    stale = stale_alternates(dns_endpoints(dns_ports(A, B, C)), dns_ports(A, B), node)
+    assert stale == {(DNS_ENDPOINTS, ("10.96.0.1", 53, C))}
