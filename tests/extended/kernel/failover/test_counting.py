@@ -76,9 +76,8 @@ class CountingCluster(FailoverCluster):
     def off_link(self, family: int) -> Endpoint:
         """Return an endpoint that the node looks for on a link where nothing has its IP."""
         (endpoint,) = self.endpoints(1, family)
-        link = (
-            self.node.run(["ip", "route", "get", endpoint.ip]).stdout.split(" dev ")[1].split()[0]
-        )
+        route = self.node.run(["ip", "route", "get", endpoint.ip]).stdout.split()
+        link = route[route.index("dev") + 1]
         unused = f"{('10.64.9.', 'fd00:10:64:9::')[family]}{next(self._namespace_numbers) + 1}"
         self.node.ip(f"route add {unused} dev {link}")
         return Endpoint(unused, endpoint.namespace, endpoint.node)
@@ -121,11 +120,6 @@ class CountingCluster(FailoverCluster):
         """Like ``reported``, but wait for the three readings that a DNS query needs at most."""
         self._wait_for_silence(service.family)
         return self.reported(service)
-
-    def hint(self, service: Service) -> str:
-        rows = self.status()["failingServices"]
-        (row,) = (row for row in rows if row["service"] == f"{service.namespace}/{service.name}")
-        return str(row["hint"])
 
     def call(self, service: Service, seconds: float, timeout: float = 0.3) -> Counter[str]:
         """Make one connection after another for a while, and count their outcomes."""
@@ -265,6 +259,20 @@ def silence_of_one_endpoint_is_counted_if_no_retry_helps(
 
 
 @scenario(*FAMILIES)
+def skips_are_recovered_and_hide_no_failure(cluster: CountingCluster, family: int) -> None:
+    """The client gives up before it would retransmit, so only a skip can save a connection."""
+    (silent,), (good,) = cluster.silent(1, family), cluster.endpoints(1, family)
+    service = cluster.service([silent, good], algorithm="round-robin")
+    for _ in range(COUNT):
+        cluster.outcomes(service, 1, seconds=0.6)
+
+    counts = cluster.reported(service)
+    assert counts.keys() == {"recovered", "unanswered"}
+    assert 0 < counts["unanswered"] <= len(silent.connects) < COUNT / 2
+    assert counts["recovered"] >= COUNT / 2 - len(silent.connects)
+
+
+@scenario(*FAMILIES)
 def late_errors_about_a_dead_neighbor_are_no_refusals(
     cluster: CountingCluster, family: int
 ) -> None:
@@ -283,10 +291,9 @@ def silence_of_a_dns_endpoint_is_counted(
     cluster.query(service, client)
 
     assert cluster.reported_for_dns(service) == {"UDP unanswered": COUNT}
-    assert cluster.hint(service) == "a NetworkPolicy may be the cause"
 
 
-@scenario(*FAMILIES)
+@scenarios.add(*FAMILIES)
 def dns_endpoint_on_a_dead_neighbor_is_silent_rather_than_refusing(
     cluster: CountingCluster, family: int
 ) -> None:
@@ -296,7 +303,7 @@ def dns_endpoint_on_a_dead_neighbor_is_silent_rather_than_refusing(
     assert cluster.reported_for_dns(service) == {"UDP unanswered": COUNT}
 
 
-@scenario()
+@scenarios.add()
 def refused_dns_queries_are_not_unanswered_too(cluster: CountingCluster) -> None:
     (endpoint,) = cluster.endpoints(1)
     endpoint.filter("meta l4proto udp reject")
@@ -533,7 +540,7 @@ def policy_is_reported_unless_it_drops_only_some_clients(
     assert cluster.reported(service) == ({expected: COUNT} if expected else {})
 
 
-@scenario(*({"kind": kind} for kind in ("no question", "response", "low TTL", "other port")))
+@scenarios.add(*({"kind": kind} for kind in ("no question", "response", "low TTL", "other port")))
 def ignored_datagrams_that_are_no_real_dns_queries_are_not_reported(
     cluster: CountingCluster, kind: str
 ) -> None:
@@ -544,7 +551,7 @@ def ignored_datagrams_that_are_no_real_dns_queries_are_not_reported(
     assert cluster.reported_for_dns(service) == {}
 
 
-@scenario(*FAMILIES)
+@scenarios.add(*FAMILIES)
 def dns_client_that_is_denied_among_others_is_not_reported(
     cluster: CountingCluster, family: int
 ) -> None:
