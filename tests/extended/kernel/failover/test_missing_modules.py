@@ -92,7 +92,7 @@ def test_ejection_works_without_reset_support(tmp_path: Path, missing: str) -> N
 
 @pytest.mark.parametrize(
     ("features", "expression"),
-    [("numgen", "numgen random mod 5"), ("timeout hash", "jhash ct original ip saddr")],
+    [("numgen", "numgen random mod 5"), ("timeout hash", "jhash ct original ip")],
 )
 def test_warning_names_the_rejected_expression(
     host: Host, tmp_path: Path, features: str, expression: str
