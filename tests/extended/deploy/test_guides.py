@@ -114,13 +114,6 @@ class Reader:
         for command in self.commands(*sections):
             assert self.run(command)[0] == 0
 
-    def follow_and_compare(self, section: Section) -> None:
-        """Follow a section, whose commands must print the output that it shows, if any."""
-        for example in section.examples:
-            status, output = self.run(example.command)
-            assert status == 0
-            assert not example.output or output.splitlines() == example.output
-
     def fail(self, section: Section) -> str:
         """Run a section's first command, which must fail, and return its output."""
         status, output = self.run(next(self.commands(section)))
@@ -294,72 +287,24 @@ def _installed(reader: Reader) -> Reader:
 
 @pytest.fixture(name="shop")
 def _shop(reader: Reader) -> Iterator[Reader]:
-    """A reader with the Service shop/web, which needs every upgrade step, and one that doesn't."""
-    plain = {"ports": [{"port": 80}]}
-    spec = plain | {
-        "type": "LoadBalancer",
-        "ipFamilyPolicy": "RequireDualStack",
-        "externalIPs": ["198.51.100.7"],
-        "loadBalancerSourceRanges": ["0.0.0.0/0"],
-    }
+    """A reader with the Service shop/web, which has an external IP, and one that has none."""
     reader.nodes.send("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
-    for name, level, content in (("web", "full", spec), ("plain", "retry", plain)):
-        metadata = {"name": name, "annotations": {"onenth.dev/failover": level}}
-        reader.nodes.send("POST", SHOP_SERVICES, {"metadata": metadata, "spec": content})
+    add_service(reader, "web", type="LoadBalancer", externalIPs=["198.51.100.7"])
+    add_service(reader, "plain")
     yield reader
     reader.nodes.send("DELETE", SHOP_SERVICES)
 
 
-# upgrade steps and defaults ---------------------------------------------------------------------
+# commands on other pages ------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("section", [Section.FIND_EXTERNAL_IPS, Section.INSTALL_ALONGSIDE])
-def test_the_first_command_lists_the_external_ips_in_use(shop: Reader, section: Section) -> None:
-    assert shop.run(section.examples[0].command) == (0, "shop/web 198.51.100.7\n")
+def test_the_first_command_lists_the_external_ips_in_use(shop: Reader) -> None:
+    command = Section.INSTALL_ALONGSIDE.examples[0].command
+
+    assert shop.run(command) == (0, "shop/web 198.51.100.7\n")
 
 
-def test_the_full_annotation_can_be_found_removed_and_added(shop: Reader) -> None:
-    def annotations() -> object:
-        return shop.nodes.send("GET", f"{SHOP_SERVICES}/web")["metadata"].get("annotations")
-
-    shop.follow_and_compare(Section.REMOVE_FULL)
-    assert annotations() is None
-
-    shop.follow(Section.ASK_FOR_FULL)
-    assert annotations() == {"onenth.dev/failover": "full"}
-
-
-def test_source_ranges_can_be_found_and_opened_to_the_other_family(shop: Reader) -> None:
-    annotation = "service.beta.kubernetes.io/load-balancer-source-ranges=0.0.0.0/0"
-    shop.run(f"kubectl -n shop annotate service web {annotation}")
-
-    shop.follow_and_compare(Section.OPEN_OTHER_FAMILY)
-
-    spec = shop.nodes.send("GET", f"{SHOP_SERVICES}/web")["spec"]
-    assert spec["loadBalancerSourceRanges"] == ["0.0.0.0/0", "::/0"]
-
-
-def test_the_upgrade_step_lets_the_agent_create_events_in_any_namespace(reader: Reader) -> None:
-    account = "system:serviceaccount:kube-system:onenth"
-    check = f"kubectl auth can-i create events.events.k8s.io -A --as {account}"
-    assert reader.run(check) == (1, "no\n")
-
-    reader.follow(Section.GRANT_EVENTS)
-
-    until(lambda: reader.run(check) == (0, "yes\n"))
-    reader.run("kubectl delete clusterrole,clusterrolebinding onenth-events")
-
-
-def test_the_upgrade_steps_open_external_ips_and_localhost(installed: Reader) -> None:
-    installed.follow(Section.UPGRADE_WITH_VALUES)
-
-    installed.expect_settings(
-        ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.0/24,203.0.113.0/24",
-        ONENTH_IPTABLES_LOCALHOST_NODEPORTS="true",
-    )
-
-
-def test_the_upgrade_step_extracts_the_alerts_for_plain_prometheus(reader: Reader) -> None:
+def test_the_monitoring_guide_extracts_the_alerts_for_plain_prometheus(reader: Reader) -> None:
     reader.follow(Section.EXTRACT_ALERTS)
 
     extracted = yaml.safe_load((reader.directory / "onenth-rules.yaml").read_bytes())
@@ -806,7 +751,7 @@ def test_an_upgrade_to_a_release_drops_the_tag_of_a_checkout(installed: Reader) 
 
 
 @pytest.mark.parametrize("commit", EARLIER_COMMITS)
-def test_the_upgrade_steps_finish_an_earlier_commits_migration(reader: Reader, commit: str) -> None:
+def test_an_upgrade_can_finish_an_earlier_commits_migration(reader: Reader, commit: str) -> None:
     add_kube_proxy(reader.nodes)
     add_kubeadm_config(reader.nodes, KUBEADM_CONFIG)
     current = reader.directory
@@ -819,11 +764,11 @@ def test_the_upgrade_steps_finish_an_earlier_commits_migration(reader: Reader, c
     reader.expect(ONENTH, ONENTH)
 
     reader.directory, reader.edits = current, {}
-    reader.follow(Section.UPGRADE, Section.PATCH_ONCE)
+    reader.follow(Section.UPGRADE, Section.PATCH_KUBE_PROXY)
     assert reader.agent(OTHER)["image"] == f"registry.example/onenth:{__version__}"
     assert reader.kubeadm_config() == KUBEADM_CONFIG | {"proxy": {"disabled": True}}
 
-    reader.follow(Section.PARK_INSTEAD)
+    reader.follow(Section.MAKE_DEFAULT)
     reader.expect_on_new_node(ONENTH)
 
 

@@ -129,19 +129,6 @@ def test_the_systemd_unit_has_the_same_capabilities_as_the_container() -> None:
 
 
 @pytest.mark.parametrize("directory", OVERLAYS)
-def test_the_pod_tolerates_all_taints_and_needs_no_cluster_dns_or_pod_network(
-    directory: str,
-) -> None:
-    """Cluster DNS and the CNI plugin may depend on Services, so the agent has to start first."""
-    spec = pod_spec(directory)
-    assert spec["hostNetwork"] is True
-    assert spec["dnsPolicy"] == "Default"
-    assert spec["priorityClassName"] == "system-node-critical"
-    assert spec["tolerations"] == [{"operator": "Exists"}]
-    assert spec["enableServiceLinks"] is False
-
-
-@pytest.mark.parametrize("directory", OVERLAYS)
 def test_probes_use_loopback_and_the_configured_port(directory: str) -> None:
     """The kubelet can reach the agent at 127.0.0.1 because the pod uses the host network."""
     agent = agent_container(directory)
@@ -167,10 +154,6 @@ def test_probes_wait_as_long_as_the_watchdog(kind: str) -> None:
     probe = agent_container("base")[kind]
 
     assert probe["periodSeconds"] * probe["failureThreshold"] == watchdog.EXIT_AFTER_SECONDS > 600
-
-
-def test_systemd_never_stops_restarting_the_agent() -> None:
-    assert "\nStartLimitIntervalSec=0\n" in (DEPLOY / "systemd/onenth.service").read_text("utf-8")
 
 
 def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:

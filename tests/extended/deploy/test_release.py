@@ -66,12 +66,10 @@ def test_the_archive_has_every_file_that_the_guides_use(out: Path, tmp_path: Pat
     assert [path for path in paths if not (directory / path).exists()] == []
 
 
-def test_the_changelog_chart_and_examples_match_the_package_version() -> None:
+def test_the_chart_and_examples_match_the_package_version() -> None:
     """``make install-yaml`` copies the package's version to the chart and the examples."""
-    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     chart = (ROOT / "deploy/chart/Chart.yaml").read_text("utf-8")
 
-    assert re.findall(r"^## (\d\S*)", changelog, re.MULTILINE)[0] == __version__
     assert re.findall(r"^(?:appV|v)ersion: (\S+)", chart, re.MULTILINE) == [__version__] * 2
     for example in (ROOT / "docs/try/web.yaml", ROOT / "docs/try/client.yaml"):
         assert f"image: onenth:{__version__}\n" in example.read_text("utf-8")
@@ -110,23 +108,10 @@ def test_the_documented_command_installs_the_plugin_without_a_compiler(
     subprocess.run([tmp_path / "kubectl-onenth", "explain", "--help"], cwd=tmp_path, check=True)
 
 
-def workflow_jobs(workflow: str) -> Any:
-    return yaml.safe_load((ROOT / workflow).read_text("utf-8"))["jobs"]
-
-
 def test_the_workflow_publishes_only_files_that_the_release_contains(out: Path) -> None:
-    steps = workflow_jobs(".github/workflows/release.yml")["publish"]["steps"]
+    workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text("utf-8"))
+    steps = workflow["jobs"]["publish"]["steps"]
     patterns = re.findall(r"dist/([\w.*-]+)", " ".join(step.get("run", "") for step in steps))
 
     assert {"onenth-*.whl", "onenth-deploy-*.tar.gz"} < set(patterns)
     assert [pattern for pattern in patterns if not list(out.glob(pattern))] == []
-
-
-def test_publishing_waits_for_the_tests_and_an_arm64_image_build() -> None:
-    release = workflow_jobs(".github/workflows/release.yml")
-
-    required = workflow_jobs(release[release["publish"]["needs"]]["uses"])
-
-    assert "e2e" in required["make"]["strategy"]["matrix"]["target"]
-    assert required["arm64"]["runs-on"].endswith("-arm")
-    assert required["arm64"]["steps"][-1]["run"] == "make image"

@@ -14,7 +14,6 @@ from tests.support.user_env import user_environment
 NEW_CLUSTER = "docs/install.md"
 _MIGRATE = "docs/migrate.md"
 _UPGRADE = "docs/upgrade.md"
-_CHANGELOG = "CHANGELOG.md"
 RELEASED_IMAGE = "ghcr.io/acme/proxy"
 #: Changes the chart values that follow it.
 SET = "helm upgrade onenth deploy/chart -n kube-system --reset-then-reuse-values --set"
@@ -52,15 +51,7 @@ class Section(enum.Enum):
     CLEAN_UP_WITH_KUSTOMIZE = _UPGRADE, "With kustomize"
     DROP_PRIVILEGES = "docs/security.md", "Privileges"
     ALLOW_EXTERNAL_IPS = "docs/security.md", "Restrict external IPs"
-    FIND_EXTERNAL_IPS = _CHANGELOG, "If a Service has external IPs"
-    UPGRADE_WITH_VALUES = _CHANGELOG, "Upgrade with all the values that you need"
-    GRANT_EVENTS = _CHANGELOG, "If you manage the agent's RBAC"
-    REMOVE_FULL = _CHANGELOG, "If a Service is annotated with `full`"
-    ASK_FOR_FULL = _CHANGELOG, "If open connections must leave a dead node quickly"
-    EXTRACT_ALERTS = _CHANGELOG, "If you use plain Prometheus"
-    PATCH_ONCE = _CHANGELOG, "If you migrated without `patch_kube_proxy`"
-    PARK_INSTEAD = _CHANGELOG, "If you were about to run `remove_kube_proxy`"
-    OPEN_OTHER_FAMILY = _CHANGELOG, "If a load balancer has source ranges"
+    EXTRACT_ALERTS = "docs/monitor.md", "With plain Prometheus"
 
     @property
     def examples(self) -> list[Example]:
