@@ -88,6 +88,7 @@ def main() -> int:
     """Run the benchmarks. Return 1 if a target is missed, or 3 if the user is not root."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="use 1,000 Services (a few minutes)")
+    parser.add_argument("--all", action="store_true", help="with --quick, keep the slow benchmarks")
     parser.add_argument(
         "--only",
         action="append",
@@ -111,7 +112,7 @@ def main() -> int:
     scale = dataclasses.replace(QUICK if options.quick else FULL, seed=options.seed)
     namespaces.sweep()
     started = time.monotonic()
-    skipped = SLOW if options.quick else set()
+    skipped = SLOW if options.quick and not options.all else set()
     results = run(scale, options.only or [name for name in BENCHMARKS if name not in skipped])
     now = f"{dt.datetime.now().astimezone():%Y-%m-%dT%H%M%S}"
     path = options.output or Path("bench-results", f"{now}{'-quick' if scale.quick else ''}.json")

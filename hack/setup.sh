@@ -165,6 +165,7 @@ apt_from_debian() ( # apt_from_debian RELEASE ARGUMENT...: apt-get, with this ma
   apt-get update
   # shellcheck disable=SC2016 # $(REPO_URI) is expanded by apt, not by the shell
   mirror="$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)"
+  mirror="${mirror:-http://deb.debian.org/debian}" # on Ubuntu
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >sources.list
   apt-get "${options[@]}" update && apt-get "${options[@]}" "${@:2}"
 )

@@ -19,7 +19,7 @@ jobs:
   make:
     name: make ${{ inputs.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     permissions:
       contents: read
     steps:
@@ -29,6 +29,8 @@ jobs:
           persist-credentials: false
       - name: Load the iptables kernel modules
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
+      - name: Install Debian's keys, for the packages that hack/setup.sh downloads
+        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - name: Let the tests that drop root's capabilities read the checkout
         run: chmod o+x "$HOME" # the runner's home directory has mode 0750
       - uses: ./.github/actions/python # zizmor: ignore[self-repository] (see release.yml)
