@@ -26,10 +26,12 @@ VM_TESTS ?= $(addprefix tests/extended/kernel/,proxy/test_conntrack_module.py \
   or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate \
   or outgrow or handover or returning or destroyed or conntrack_module'
 BIN := .venv/bin
-# Many tests spend their time waiting for an agent process, so it takes five workers to keep two
-# cores busy.
-PARALLEL := -n 5 --dist worksteal
-PYTEST := $(BIN)/python -m pytest $(PARALLEL)
+# Many tests spend their time waiting for a timeout, so it takes eight workers to keep two cores
+# busy. Each file stays on one worker, which builds its fixtures once. tests/support/sampling.py
+# orders the files.
+WORKERS ?= 8
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest $(PARALLEL)
 # The tests use the Kubernetes release in .kubernetes-version, unless KUBERNETES_VERSION names
 # another. KUBERNETES_BIN is a directory whose binaries take the place of conda-forge's.
 export KUBERNETES_VERSION KUBERNETES_BIN
@@ -61,10 +63,10 @@ kind-delete: ## delete the cluster created by make kind
 plugin: ## install or update the kubectl plugin in ~/.local/bin (needs no C compiler)
 	@hack/setup.sh plugin
 
-# "--dist loadfile" keeps each test file on one worker, so that its fixtures are only built once.
+test: WORKERS = 5 # these tests wait less
 test: ## run the unit tests, and send real packets in network namespaces (TESTS=paths for a subset)
 	@hack/setup.sh test
-	@hack/userns.sh $(PYTEST) --dist loadfile $(TESTS) $(PYTEST_ARGS)
+	@hack/userns.sh $(PYTEST) $(TESTS) $(PYTEST_ARGS)
 
 lint: ## check types, imports, style, spelling, cited paths and security
 	@hack/setup.sh lint
@@ -97,14 +99,14 @@ demo: ## run onenth in a small cluster simulated with network namespaces (BACKEN
 
 ##@ Longer tests and measurements
 
-test-all: ## also run tests/extended, which needs kube-proxy, kube-apiserver, Helm and a browser (TESTS=paths)
+test-all: ## also run tests/extended, which needs kube-proxy, kube-apiserver, Helm and a browser (TESTS=paths, ALL_CASES=1)
 	@hack/setup.sh test-all
 	@$(PYTEST) $(or $(TESTS),tests) $(PYTEST_ARGS)
 
 coverage: ## measure the branch coverage of agent/, including child processes (TESTS=paths)
 	@hack/setup.sh test-all
 	@$(BIN)/coverage erase
-	@$(BIN)/coverage run -m pytest $(PARALLEL) $(or $(TESTS),tests) $(PYTEST_ARGS)
+	@ALL_CASES=1 $(BIN)/coverage run -m pytest $(PARALLEL) $(or $(TESTS),tests) $(PYTEST_ARGS)
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage html --quiet
 	@$(BIN)/coverage report

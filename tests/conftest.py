@@ -1,6 +1,7 @@
 """Setup shared by all tests: the Hypothesis profile, a clean environment and common fixtures."""
 
 import gc
+import os
 import signal
 import threading
 import time
@@ -12,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from agent import logs
 from tests.support import user_env
 
-pytest_plugins = ["tests.support.netns.fixtures"]
+pytest_plugins = ["tests.support.netns.fixtures", "tests.support.sampling"]
 
 #: Name prefixes of the agent's threads that nothing joins, so they can outlive a test.
 DETACHED_THREADS = ("watch-", "manifests", "nodes", "event", "failover-table")
@@ -36,6 +37,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # variables, the workers would inherit nothing to save.
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         user_env.isolate_environment()
+
+    # Let kube-apiserver, Helm and the other Go programs trade memory for CPU time.
+    os.environ.setdefault("GOGC", "400")
 
     # The agent's logger configures structlog on first use, unless structlog is already configured.
     # Trigger that now. Otherwise, a test that captures logs could mark structlog as configured

@@ -19,6 +19,11 @@ EARLIER_COMMITS = (
     VERSION_0_2,  # IP sets, failure counters, the trace table, and values for an init container
     RELEASE,  # failure counters per endpoint and client
 )
+#: The commits to upgrade from, as test parameters. Most users have the last release.
+UPGRADES = [
+    pytest.param(commit, marks=[pytest.mark.all_variants] if commit == RELEASE else [])
+    for commit in EARLIER_COMMITS
+]
 
 
 def check_out(commit: str, directory: Path) -> Path:

@@ -8,7 +8,6 @@ kube-proxy or written by hand.
 import difflib
 import gzip
 import json
-import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -24,6 +23,7 @@ from agent.proxy.state.store import Store
 from tests.support.fakes.dumps import desired_tables
 from tests.support.objects import convert
 from tests.support.paths import ROOT
+from tests.support.sampling import ALL_CASES
 from tests.support.user_env import original_value
 
 AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
@@ -60,9 +60,9 @@ def parts_to_test(parts: int, every: int = 5) -> range:
     """Return which parts of the recorded cases an expensive test should run on.
 
     The test splits the cases as ``cases[part::parts]``. The cases are random and differ little in
-    the code that they exercise, so one part in ``every`` suffices unless ``ALL_STATES`` is set.
+    the code that they exercise, so one part in ``every`` suffices unless ``ALL_CASES`` is set.
     """
-    return range(parts) if os.environ.get("ALL_STATES") else range(0, parts, every)
+    return range(parts) if ALL_CASES else range(0, parts, every)
 
 
 def _count_endpoints(case: Case) -> int:

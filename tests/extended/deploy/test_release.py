@@ -7,7 +7,6 @@ import sys
 import zipfile
 from importlib import resources
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml

@@ -4,7 +4,7 @@ Where a command is tested depends on what it needs:
 
 - onenth itself and read-only tools: ``tests/extended/kernel/diagnostics/test_doc_commands.py``.
 - The kubectl plugin: ``tests/extended/kubectl_onenth/test_plugin_docs.py``.
-- The installation guides, on simulated nodes: ``tests/extended/deploy/test_guides.py``.
+- The installation guides, on simulated nodes: ``tests/extended/deploy/guides``.
 - Host firewalls: ``tests/extended/kernel/proxy/neighbors``.
 - Commands that need a real cluster: ``e2e/extended/test_make_kind.py``,
   ``e2e/test_getting_started.py``,

@@ -29,6 +29,8 @@ _CONTEXT.set_forkserver_preload(
     [
         __name__,
         "structlog",
+        "agent.failover.wiring",
+        "agent.nftables.mode",
         "agent.proxy.cluster.client",
         *(f"agent.cli.{command}" for command in (*COMMANDS, *HIDDEN_COMMANDS)),
     ]

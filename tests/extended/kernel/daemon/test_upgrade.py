@@ -1,10 +1,11 @@
 """Upgrade a node from each earlier commit to the current code, with that commit's settings."""
 
 import contextlib
+import functools
 import select
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -22,10 +23,11 @@ from tests.extended.kernel.migration.takeover import (
 )
 from tests.extended.kernel.proxy.loopback import route_client_loopback_to_node
 from tests.support.deploy import helm
-from tests.support.history import EARLIER_COMMITS, VERSION_0_2, check_out
+from tests.support.history import EARLIER_COMMITS, UPGRADES, VERSION_0_2, check_out
 from tests.support.netns.connections import DialTarget, dial, no_connection_fails
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import (
+    BACKENDS,
     NFTABLES,
     RunningAgent,
     flows,
@@ -49,11 +51,11 @@ BEFORE_0_2 = EARLIER_COMMITS[: EARLIER_COMMITS.index(VERSION_0_2)]
 class Node(contextlib.ExitStack):
     """A node with Services, whose agent was installed with an earlier commit's chart."""
 
-    def __init__(self, directory: Path, commit: str, backend: str) -> None:
+    def __init__(self, directory: Path, old_tree: Path, backend: str) -> None:
         super().__init__()
         self.directory = directory
         self.backend = backend
-        self.old_tree = check_out(commit, directory)
+        self.old_tree = old_tree
         # Like a user who has edited a copy of the chart's file, so every key of it is stored.
         self.values = yaml.safe_load((self.old_tree / "deploy/chart/values.yaml").read_text())
         self.values["clusterCIDR"] = ",".join(CLUSTER_CIDRS)
@@ -105,7 +107,8 @@ class Node(contextlib.ExitStack):
             self.run(tree, "init")
         agent = RunningAgent(
             self.testbed.node, self.directory, self.api, backend="", node="",
-            environment=self._environment(tree), new_interpreter=True, allow_external_ips=False,
+            environment=self._environment(tree), new_interpreter=tree != ROOT,
+            allow_external_ips=False,
         )  # fmt: skip
         self.callback(agent.close)
         agent.launch()
@@ -168,16 +171,27 @@ def responder(flow: socket.socket) -> str:
     return flow.recv(4096).decode().split()[0]
 
 
+@pytest.fixture(name="tree_of", scope="module")
+def _tree_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Check out each commit only once, so that its modules are compiled only once."""
+    directory = tmp_path_factory.mktemp("commits")
+    return functools.cache(lambda commit: check_out(commit, directory))
+
+
 @pytest.fixture(name="node")
-def _node(tmp_path: Path, commit: str, backend: str) -> Iterator[Node]:
-    with Node(tmp_path, commit, backend) as node:
+def _node(
+    tmp_path: Path, tree_of: Callable[[str], Path], commit: str, backend: str
+) -> Iterator[Node]:
+    with Node(tmp_path, tree_of(commit), backend) as node:
         node.build()
         yield node
 
 
-@pytest.mark.parametrize("commit", EARLIER_COMMITS)
+@pytest.mark.parametrize("commit", UPGRADES)
 @pytest.mark.parametrize(
-    ("backend", "has_file"), [("nft", True), ("legacy", False), (NFTABLES, True)]
+    ("backend", "has_file"),
+    [("nft", True), ("legacy", False), (NFTABLES, True)],
+    ids=[*BACKENDS, NFTABLES],
 )
 def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(
     node: Node, commit: str, *, has_file: bool
@@ -200,7 +214,7 @@ def test_an_upgrade_loses_no_connection_affinity_or_udp_flow(
     assert {flow: responder(flow) for flow in reversed(udp_flows)} == udp_flows
 
 
-@pytest.mark.parametrize("commit", EARLIER_COMMITS)
+@pytest.mark.parametrize("commit", UPGRADES)
 @pytest.mark.parametrize("backend", ["nft", NFTABLES])
 def test_an_upgrade_keeps_nothing_stale(node: Node, commit: str) -> None:
     """A Service and a sticky endpoint go away between the two agents."""

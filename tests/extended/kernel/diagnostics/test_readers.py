@@ -24,6 +24,8 @@ from agent.proxy.state.store import DesiredState, Store
 from tests.support.commands import onenth
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
 
+pytestmark = pytest.mark.all_variants  # these tests are quick
+
 V4 = Family.V4
 HERE, THERE, ELSEWHERE = PODS = "10.64.0.1", "10.64.1.2", "10.64.2.3"
 THIRDS = {f"{ip}:8080": "1/3" for ip in PODS}

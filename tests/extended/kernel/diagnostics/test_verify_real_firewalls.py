@@ -15,12 +15,11 @@ from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
 from tests.support.kubectl_onenth.plugin import kubectl_onenth
 from tests.support.kubectl_onenth.scene import NODES, WEB_IP, Scene, node_ip
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors, Networks
+from tests.support.netns.neighbors import Firewall, Neighbors, Networks
 
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"
 LB_CIDR = "198.51.100.0/28"
-NETWORKS = ("overlay", "routed")
 CAUSES = {
     "firewalld": "rejected by inet firewalld ",
     "ufw": "dropped by the policy of filter ",
@@ -64,8 +63,15 @@ def works(cluster: OverlayCluster, client: str, *, is_patient: bool = False) -> 
     return cluster.outcomes(Scene(), client, address, is_patient=is_patient) == {"works"}
 
 
-@pytest.mark.parametrize("network", NETWORKS)
-@pytest.mark.parametrize("firewall", FIREWALLS)
+@pytest.mark.parametrize(
+    ("firewall", "network"),
+    [
+        ("firewalld", "overlay"),
+        ("ufw", "routed"),
+        pytest.param("firewalld", "routed", marks=pytest.mark.nightly),
+        pytest.param("ufw", "overlay", marks=pytest.mark.nightly),
+    ],
+)
 def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
     cluster: OverlayCluster, firewall: Firewall, network: str
 ) -> None:

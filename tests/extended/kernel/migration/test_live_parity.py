@@ -8,7 +8,6 @@ states come from ``tests/parity/recorded``, and the rest are random dual-stack S
 
 import contextlib
 import json
-import os
 import random
 import re
 from collections.abc import Callable, Iterator
@@ -25,6 +24,7 @@ from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, Host, RunningAgent, Tables
 from tests.support.netns.small_cluster import Marker
 from tests.support.parity_cases import Case, diff, golden_file, load_cases
+from tests.support.sampling import ALL_CASES
 
 State = list[objects.Object]
 
@@ -51,8 +51,7 @@ CONFIGURATIONS: dict[str, tuple[str, dict[str, Any]]] = {
         },
     ),
 }
-#: The nightly workflow sets ``ALL_STATES``.
-STATES_PER_CONFIGURATION = 50 if os.environ.get("ALL_STATES") else 20
+STATES_PER_CONFIGURATION = 50 if ALL_CASES else 20
 #: The name of the local node in the recorded states.
 RECORDED_NODE = "node-a"
 NODE = objects.node(
@@ -200,7 +199,14 @@ def policies_with_local_endpoints(tables: Tables) -> set[str]:
 
 
 @pytest.mark.usefixtures("counters")
-@pytest.mark.parametrize("configuration", CONFIGURATIONS)
+@pytest.mark.parametrize(
+    "configuration",
+    # tests/parity has recorded rules for the last two.
+    [
+        pytest.param(name, marks=[] if number < 3 else [pytest.mark.nightly])
+        for number, name in enumerate(CONFIGURATIONS)
+    ],
+)
 def test_onenth_writes_the_same_rules_as_a_running_kube_proxy(
     make_namespace: Callable[[], Namespace], tmp_path: Path, configuration: str
 ) -> None:

@@ -31,6 +31,8 @@ from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.netns.first_packets import Packet, Router
 
+pytestmark = pytest.mark.all_variants  # these tests are quick
+
 V4 = Family.V4
 NODE_IP = "192.0.2.10"
 #: The simulated kernel rejects transactions longer than this many characters.

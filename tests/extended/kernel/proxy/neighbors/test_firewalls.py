@@ -14,7 +14,7 @@ from agent.diagnostics.testbed.namespaces import Namespace
 from agent.diagnostics.testbed.testbed import CLIENT_IPS, CLUSTER_CIDRS, NODE_IPS, Pod, Testbed
 from tests.support import objects
 from tests.support.netns.connections import Connection, DialTarget, dial
-from tests.support.netns.neighbors import FIREWALLS, Neighbors, Networks
+from tests.support.netns.neighbors import Neighbors, Networks
 from tests.support.netns.running import NFTABLES, RunningAgent, fetch, without_history
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, NODE, OTHER_NODE, TARGET
@@ -83,7 +83,12 @@ class FirewalledCluster:
 @pytest.fixture(
     name="cluster",
     scope="module",
-    params=list(itertools.product(FIREWALLS, ["nft", NFTABLES])),
+    params=[
+        ("firewalld", "nft"),
+        ("ufw", NFTABLES),
+        pytest.param(("firewalld", NFTABLES), marks=pytest.mark.nightly),
+        pytest.param(("ufw", "nft"), marks=pytest.mark.nightly),
+    ],
     ids="-".join,
 )
 def _cluster(request: pytest.FixtureRequest) -> Iterator[FirewalledCluster]:

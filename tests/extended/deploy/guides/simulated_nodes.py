@@ -79,6 +79,10 @@ class SimulatedNodes(contextlib.ExitStack):
         self.down.discard(name)
         until(lambda: not self.pods(name))
 
+    def label(self, name: str, proxy: str | None) -> None:
+        """Set a node's label ``onenth.dev/proxy``, or remove it."""
+        self.send("PATCH", f"{NODES}/{name}", {"metadata": {"labels": {"onenth.dev/proxy": proxy}}})
+
     def take_down(self, name: str) -> None:
         """Stop a node's kubelet, and mark the node and its pods as the node controller would."""
         self.down.add(name)
