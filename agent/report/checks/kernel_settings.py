@@ -9,7 +9,8 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.addresses import Family
-from agent.linux.pod_links import pod_networks
+from agent.linux.interface_addresses import interface_names, list_addresses
+from agent.linux.pod_links import pod_interfaces, pod_networks
 from agent.linux.routes import egress_interface, egress_interfaces, is_source_accepted
 from agent.linux.sysctl import DesiredSetting, read_int
 from agent.report.checks.findings import Finding, FindingKind, endpoints_text, missing_route
@@ -18,6 +19,11 @@ from agent.text import group_by, unique
 _CONNTRACK = "net/netfilter/nf_conntrack_"
 _RP_FILTER_STRICT = 1
 _RP_FILTER_LOOSE = 2
+#: Values of ``arp_ignore``: reply for the interface's own IPs, for those only to their own subnet,
+#: and for no local IP at all.
+_ARP_OWN_IPS = 1
+_ARP_OWN_SUBNET = 2
+_ARP_NEVER = 8
 #: The settings that pass bridged packets to netfilter: (global sysctl, per-bridge sysfs option).
 BRIDGE_SETTINGS = {
     Family.V4: ("net/bridge/bridge-nf-call-iptables", "nf_call_iptables"),
@@ -46,6 +52,7 @@ def check_kernel_settings(
             if incoming:
                 findings += _check_forwarding(family, client, incoming, endpoint)
             findings += _check_forwarding(family, endpoint, outgoing, client)
+        findings += check_gateways(family, filter(None, (incoming, *by_interface)))
 
     if unreachable:
         findings.append(missing_route(family, unreachable))
@@ -121,6 +128,44 @@ def check_bridges(family: Family, endpoints: Mapping[str, str | None]) -> Iterat
             else:
                 yield _sysctl_finding(family, name, effect)
             return
+
+
+def check_gateways(family: Family, interfaces: Iterable[str]) -> Iterator[Finding]:
+    """Report the first of these interfaces on which the node ignores its pods' ARP requests.
+
+    ``arp_ignore`` only applies to a gateway IP that the node has, so it does no harm if the
+    interface has no IP or uses proxy ARP, as with Calico and the AWS VPC CNI. The value 2 is
+    harmless on a bridge too. But the ptp plugin gives the gateway a /32, which no pod is in.
+    """
+    if family is not Family.V4:
+        return
+    for interface in sorted(set(interfaces)):
+        names = [f"net/ipv4/conf/{each}/arp_ignore" for each in ("all", interface)]
+        values = {name: read_int(name) or 0 for name in names}
+        value = max(values.values())  # the higher value wins
+        if value in {_ARP_OWN_SUBNET, _ARP_NEVER} and _is_gateway_ignored(interface, value):
+            names.append("net/ipv4/conf/default/arp_ignore")  # new pods' interfaces inherit this
+            wrong = [name for name in names if (read_int(name) or 0) > _ARP_OWN_IPS]
+            command = " ".join(f"{name}={_ARP_OWN_IPS}" for name in wrong)
+            name = max(values, key=values.__getitem__)
+            yield Finding(
+                kind=FindingKind.KERNEL_SETTING,
+                family=family,
+                text=f"pods cannot resolve their gateway: {name} is {value}",
+                expected=f"{_ARP_OWN_IPS} for every pod's interface, set with"
+                f" 'sysctl -w {command}'",
+            )
+            return
+
+
+def _is_gateway_ignored(interface: str, arp_ignore: int) -> bool:
+    if read_int(f"net/ipv4/conf/{interface}/proxy_arp"):
+        return False
+    names = interface_names()
+    own = (each for each in list_addresses() if names.get(each.interface) == interface)
+    lengths = {each.prefix_length for each in own if Family.of(each.ip) is Family.V4}
+    is_ignored = bool(lengths) if arp_ignore == _ARP_NEVER else lengths == {ipaddress.IPV4LENGTH}
+    return is_ignored and interface in pod_interfaces(Family.V4)
 
 
 def _check_forwarding(
