@@ -70,6 +70,12 @@ def abbreviate_list(names: Sequence[object], limit: int = MAX_NAMES, *, total: i
     return f"{shown} and {omitted:,} more" if omitted > 0 else shown
 
 
+def fitting_list(names: Sequence[object], width: int = 40) -> str:
+    """Like ``abbreviate_list``, but with only as many names as fit in ``width``, or else one."""
+    texts = [abbreviate_list(names, limit) for limit in range(MAX_NAMES, 0, -1)]
+    return next((text for text in texts if len(text) <= width), texts[-1])
+
+
 def truncate(text: str, limit: int = 600, *, keep_end: bool = False) -> str:
     """Keep at most ``limit`` characters of a string, adding an ellipsis if any were cut.
 

@@ -114,7 +114,7 @@ def test_one_command_names_each_broken_node_and_its_cause(
     print(result.stdout, result.stderr)  # noqa: T201  shown after a failure, and with -s
     verdict, *rest = result.stdout.splitlines()
     text = " ".join(" ".join(rest).split())
-    assert verdict.endswith(f"on {second.name}: no route to {unreachable}; 1 node not checked")
+    assert f"on {second.name}: no route to {unreachable}" in verdict
     assert f"fail on {first.name}: dropped by inet e2e-firewall forward rule 1" in text
     assert f"{third.name}: no agent pod found" in text
     assert result.returncode == 1
@@ -132,7 +132,7 @@ def test_explain_from_a_pod_finds_a_firewall_on_an_endpoint_node(
 
     verdict, rule, *_ = result.stdout.splitlines()
     cause = f"connections fail on {broken.name}: dropped by inet e2e-firewall forward rule 1"
-    assert verdict.endswith(cause), result
+    assert cause in verdict, result
     assert (rule.strip(), result.returncode) == (f"The rule: tcp dport {PORT} drop", 1)
 
 

@@ -19,8 +19,8 @@ from agent.cli.common import (
     print_result,
 )
 from agent.diagnostics.explain import Explanation, NoRulesError, PortRules, explain_target
+from agent.diagnostics.explain_verdict import verdict
 from agent.diagnostics.node_matrix import Traffic, destination_of
-from agent.diagnostics.probe import judge
 from agent.diagnostics.probe.model import MAX_CONNECTIONS
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import detect_reader
@@ -29,18 +29,15 @@ from agent.errors import KernelError
 from agent.linux.subprocess_runner import SubprocessRunner
 from agent.proxy.config.click_options import default_config
 from agent.proxy.config.loader import LoadedConfig, settings_options
-from agent.text import abbreviate_list, group_by, pluralize, unique, wrap_paragraph
+from agent.text import group_by, pluralize, unique, wrap_paragraph
 
 _ONLY_RULES = "Nothing was sent. Add --connect to see what happens to real packets."
 _NOT_CHECKED = "Not checked: DNS, rules inside pods, responses, and the MTU for UDP."
 
 
-def as_text(explanation: Explanation) -> Iterator[str]:
-    """Yield the text output. Everything but the rules and ignored IPs is wrapped to 80 columns."""
-    if explanation.why_untested:
-        yield from (f"No path could be tested: {explanation.why_untested}.", "")
-    if explanation.ignored:
-        yield from (*explanation.ignored, "")
+def as_text(target: str, explanation: Explanation) -> Iterator[str]:
+    """Yield the text output. Only the verdict, the rules and ignored IPs can exceed 80 columns."""
+    yield from (*unique([verdict(target, explanation), *explanation.ignored]), "")
     for port in explanation.ports:
         yield f"{port.destinations[0].service} ({port.family.value}, {explanation.where})"
         yield from (f"  {line}" for line in port.listing)
@@ -50,6 +47,12 @@ def as_text(explanation: Explanation) -> Iterator[str]:
     if not explanation.ports:
         yield f"No rules were read for this address ({explanation.where})."
 
+    yield from _evidence_lines(explanation)
+    if not explanation.has_fault:
+        yield _NOT_CHECKED if explanation.traffic else _ONLY_RULES
+
+
+def _evidence_lines(explanation: Explanation) -> Iterator[str]:
     if explanation.ejected:
         yield from wrap_paragraph(f"Ejected as unreachable: {', '.join(explanation.ejected)}", 0, 2)
     for finding in explanation.findings:
@@ -58,9 +61,10 @@ def as_text(explanation: Explanation) -> Iterator[str]:
         yield from wrap_paragraph(describe_left_out(explanation.not_checked), 0, 2)
     if explanation.traffic:
         yield from _traffic_lines(explanation.traffic)
-        yield from _result_lines(explanation.traffic, has_fault=explanation.has_fault)
-    elif not explanation.has_fault:
-        yield _ONLY_RULES
+    if explanation.failures:
+        yield "Connections that failed in the last hour:"
+    for failure in explanation.failures:
+        yield from wrap_paragraph(str(failure), 2, 4)
 
 
 def _share_lines(port: PortRules) -> Iterator[str]:
@@ -106,23 +110,6 @@ def _traffic_lines(traffic: Traffic) -> Iterator[str]:
         yield f"  {connection.target}: {connection.result.value}"
     for sentence in traffic.skipped:
         yield from wrap_paragraph(sentence, 0, 2)
-
-
-def _result_lines(traffic: Traffic, *, has_fault: bool) -> Iterator[str]:
-    """Yield the closing lines. ``has_fault`` includes the problems that no probe has met."""
-    cells = traffic.cells
-    summary = judge.summary(cells, lambda source: source.label)
-    if failed := [str(each.target) for each in traffic.connections if each.has_failed]:
-        cause = f"connections to {abbreviate_list(failed)} fail even from their own node"
-        summary = "; ".join(filter(None, (cause, summary)))
-    elif cells and not (summary or traffic.has_fault):
-        summary = judge.success(cell.path.destination for cell in cells)
-        if has_fault:
-            summary += " where they were probed, but see the problem above"
-    if summary:
-        yield from wrap_paragraph(f"Result: {summary}.", 0, 2)
-    if not traffic.has_fault:
-        yield _NOT_CHECKED
 
 
 def complete_target(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
@@ -214,5 +201,5 @@ def explain(
     status = EXIT_CANNOT_INSPECT if explanation.is_undecided else EXIT_OK
     status = EXIT_FINDINGS if explanation.has_fault else status
     result = {"ok": status == EXIT_OK, **msgspec.to_builtins(explanation)}
-    print_result(output, result, as_text(explanation))
+    print_result(output, result, as_text(parsed.text, explanation))
     sys.exit(status)

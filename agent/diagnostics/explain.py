@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agent.addresses import Family, is_loopback
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
-from agent.diagnostics.inspection import add_rules, inspect_node
+from agent.diagnostics.inspection import add_rules, inspect_node, read_failures, why_closed
 from agent.diagnostics.node_matrix import NodeMatrix, Traffic, destination_of, local_pods
 from agent.diagnostics.node_report import NodeReport, NodeRequest
 from agent.diagnostics.probe import judge, plan
@@ -27,6 +27,7 @@ from agent.linux.subprocess_runner import Runner
 from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import list_node_addresses
 from agent.report.checks.findings import Finding, repeated_findings
+from agent.report.status.document import FailingService
 from agent.text import group_by, unique
 
 
@@ -59,6 +60,7 @@ class Explanation(msgspec.Struct, frozen=True):
         traffic: None without ``--connect``.
         ignored: A message for each of the target's addresses that the agent serves to no client.
         not_checked: The Service's addresses that were left out as unlikely for the named client.
+        failures: The real connections to the target that failed on this node in the last hour.
     """
 
     where: str
@@ -68,6 +70,7 @@ class Explanation(msgspec.Struct, frozen=True):
     traffic: Traffic | None
     ignored: list[str] = []
     not_checked: list[str] = []
+    failures: tuple[FailingService, ...] = ()
 
     @property
     def has_fault(self) -> bool:
@@ -121,8 +124,9 @@ def explain_target(
     ignored = []
     uses_cluster_ip = target.service and source and source.origin is not Origin.OUTSIDE
     if not (isinstance(reader, Absence) or uses_cluster_ip):
+        closed = why_closed(target.address, reader) if ports else ""
         ignored = [
-            *_loopback_messages(target, ports, reader),
+            *([closed] if closed else []),
             *_ignored_messages(target, families, ports, addresses_ignored),
             *_denial_messages(target, ports, reader, ignored_of),
         ]
@@ -154,7 +158,8 @@ def explain_target(
     where = reader.value if isinstance(reader, Absence) else reader.where
     unused = [d for d in _destinations(target, ports, None) if d not in destinations]
     not_checked = unique(each.label for each in unused if each.is_external)
-    return Explanation(where, ports, ejected, findings, traffic, ignored, not_checked)
+    failures = read_failures(destinations, config)
+    return Explanation(where, ports, ejected, findings, traffic, ignored, not_checked, failures)
 
 
 def _source(client: str) -> Source:
@@ -204,22 +209,6 @@ def _destinations(
         is_outside = source.origin is Origin.OUTSIDE
         destinations = [d for d in destinations if d.is_external == is_outside] or destinations
     return sorted(destinations, key=lambda destination: destination.is_external)
-
-
-def _loopback_messages(
-    target: ExplainTarget, ports: Sequence[PortRules], reader: RuleReader
-) -> Iterator[str]:
-    """Say so if the target is a node port on a loopback IP that the rules leave out."""
-    if not (ports and is_loopback(target.address)):
-        return
-    if target.family is Family.V6:
-        yield f"node ports never work on {target.address}"
-    elif not reader.serves_node_ports_on(target.address):
-        yield (
-            f"node ports on {target.address} are off: set iptables.localhostNodePorts"
-            " (ONENTH_IPTABLES_LOCALHOST_NODEPORTS) to true. In nftables mode, or if"
-            " nodePortAddresses is set, also add localhost to that list, as in primary,localhost"
-        )
 
 
 def _denial_messages(

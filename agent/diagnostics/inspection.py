@@ -7,7 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
-from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, contains, parse_cidr, split_endpoint
+from agent.addresses import (
+    EXAMPLE_EXTERNAL_IPS,
+    Family,
+    contains,
+    is_loopback,
+    parse_cidr,
+    split_endpoint,
+)
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.node_report import NodeReport, NodeRequest
 from agent.diagnostics.probe.connect import connect
@@ -25,10 +32,11 @@ from agent.diagnostics.probe.model import (
 from agent.diagnostics.probe.prober import send_probes
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.readers.reader import RuleReader, detect_reader
-from agent.diagnostics.target import ConnectTarget, DestinationKind
+from agent.diagnostics.recent_failures import failures_at
+from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.linux.interface_addresses import has_interface
-from agent.linux.pod_links import port_without_hairpin
+from agent.linux.pod_links import pod_interfaces, port_without_hairpin
 from agent.linux.routes import egress_interface, egress_interfaces, source_ip_for
 from agent.linux.subprocess_runner import Runner
 from agent.linux.sysctl import read_int
@@ -39,13 +47,19 @@ from agent.report.checks.findings import Finding, FindingKind
 from agent.report.checks.kernel_settings import (
     BRIDGE_SETTINGS,
     check_bridges,
+    check_gateways,
     check_kernel_settings,
 )
 from agent.report.checks.pod_routes import check_pod_routes
+from agent.report.http.local_http import LocalHttpError
+from agent.report.status.client import decode, fetch_status
+from agent.report.status.document import FailingService
+from agent.report.status.statements import not_ejected
 from agent.text import group_by
 
 #: The datapath that Open vSwitch creates in the kernel.
 _OVS_INTERFACE = "ovs-system"
+_STATUS_TIMEOUT_SECONDS = 1
 _PLAIN_OUTCOMES = {ConnectResult.ACCEPTED: Outcome.ACCEPTED, ConnectResult.REFUSED: Outcome.REFUSED}
 
 
@@ -58,8 +72,42 @@ def inspect_node(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
     report = send_traffic(request, config, runner)
     if not request.destinations:
         return report
-    report = add_rules(report, request, config, detect_reader(config, runner))
-    return report if report.absence else _add_ignored(report, request, config)
+    reader = detect_reader(config, runner)
+    report = add_rules(report, request, config, reader)
+    if isinstance(reader, Absence):
+        return report
+    closed = (why_closed(each.address, reader) for each in request.destinations if each.is_on_node)
+    return replace(
+        _add_ignored(report, request, config),
+        closed_loopback=next(filter(None, closed), ""),
+        failures=read_failures(request.destinations, config),
+    )
+
+
+def why_closed(ip: str, reader: RuleReader) -> str:
+    """Return why node ports aren't served on an IP if it is a loopback IP, or else ""."""
+    if not is_loopback(ip):
+        return ""
+    if Family.of(ip) is Family.V6:
+        return f"node ports never work on {ip}"
+    if reader.serves_node_ports_on(ip):
+        return ""
+    return (
+        f"node ports on {ip} are off: set iptables.localhostNodePorts to true. Its variable is"
+        " ONENTH_IPTABLES_LOCALHOST_NODEPORTS. In nftables mode, or if nodePortAddresses is set,"
+        " also add localhost to that list, as in primary,localhost."
+    )
+
+
+def read_failures(
+    destinations: Sequence[Destination], config: Config
+) -> tuple[FailingService, ...]:
+    """Return the last hour's failures at these destinations, or none if no agent responds."""
+    try:
+        status = decode(*fetch_status(config.metrics_bind_address, _STATUS_TIMEOUT_SECONDS))
+    except LocalHttpError:
+        return ()
+    return failures_at(destinations, (*not_ejected(status), *status.past_failures))
 
 
 def _add_ignored(report: NodeReport, request: NodeRequest, config: Config) -> NodeReport:
@@ -206,7 +254,10 @@ def _check_kernel(
     forwarded = None
     if client is None or client.origin is not Origin.NODE:
         forwarded = (client and client.ip) or EXAMPLE_EXTERNAL_IPS[family]
-    yield from check_kernel_settings(family, routes, forwarded)
+    findings = check_kernel_settings(family, routes, forwarded)
+    yield from findings
+    if client is None and not findings:
+        yield from check_gateways(family, pod_interfaces(family))
     yield from check_pod_routes(family, routes, config.cluster_cidr)
 
     # Replies between two pods on a bridge only pass through the node if it masqueraded the request.

@@ -16,6 +16,7 @@ from agent.diagnostics.target import ConnectTarget, Destination
 from agent.proxy.state.external_addresses import IgnoredAddress
 from agent.proxy.state.model import FailoverLevel
 from agent.report.checks.findings import Finding
+from agent.report.status.document import FailingService
 
 
 class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -57,6 +58,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
         ejected: Maps cluster IPs to the endpoint IPs that failover avoids, because their node is
             unreachable.
         ignored: Why the agent ignores those requested external addresses that have no rules.
+        closed_loopback: Why a requested node port isn't served on a loopback IP, if it isn't.
+        failures: The real connections to those destinations that failed in the last hour.
         findings: The routes and sysctls that would break connections to those destinations.
         answers: The results of the DNS queries.
         has_cilium: Whether Cilium runs here. It selects endpoints for pods before the rules can.
@@ -69,6 +72,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
     rules: dict[Family, list[ProgrammedDestination]] = {}
     ejected: dict[str, list[str]] = {}
     ignored: tuple[IgnoredAddress, ...] = ()
+    closed_loopback: str = ""
+    failures: tuple[FailingService, ...] = ()
     findings: tuple[Finding, ...] = ()
     probes: ProbeReport = ProbeReport()
     connections: tuple[Connection, ...] = ()

@@ -85,7 +85,8 @@ def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     """``explain`` reports no problems, even from system pods that bypass the cluster's DNS.
 
     CoreDNS, the control plane and onenth's agents use their node's DNS servers on purpose, which
-    must get no more than a note.
+    must get no more than a note. So must a pod that restarted while the cluster was coming up, and
+    a UDP probe that is unknown by chance.
     """
     pods, services = system_object_names(cluster, "pods"), system_object_names(cluster, "services")
     clients = ["", *(f"--from=pod/{pod}" for pod in pods)]
@@ -96,7 +97,8 @@ def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     assert any("coredns" in pod for pod in pods)
     assert [report for report in reports if report["status"]] == []
     notes = [conclusion["text"] for report in reports for conclusion in report["conclusions"]]
-    assert [note for note in notes if "uses its node's DNS server" not in note] == []
+    harmless = "uses its node's DNS server| restarted .* ago | are inconclusive on "
+    assert [note for note in notes if not re.search(harmless, note)] == []
 
 
 def test_a_healthy_service_is_not_reported_as_broken_during_rollouts(

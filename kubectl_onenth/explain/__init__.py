@@ -5,7 +5,7 @@
    and returns ``Evidence``.
 3. ``checks/`` draws conclusions from both, with one module per topic.
 4. If anything failed, the steps are repeated, and only the failures that recur are kept.
-5. ``report.py`` picks the verdict (the one-line summary) and formats the report.
+5. ``verdict.py`` words the first line, and ``report.py`` formats the rest.
 
 Only the first two steps perform I/O.
 """

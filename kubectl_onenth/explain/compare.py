@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from agent.addresses import split_endpoint
+from agent.addresses import is_loopback, split_endpoint
 from agent.diagnostics.node_report import NodeReport
 from agent.diagnostics.probe.model import ProbeReport
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
@@ -68,6 +68,8 @@ def _difference(
     rule = rule_for(report, destination)
     if port is None:
         return Difference(DELETED if rule else "")
+    if report.closed_loopback and is_loopback(destination.address):
+        return Difference(truncate(report.closed_loopback), is_ignored=True)
     if rule is None:
         kind = port.service.address_kind(destination)
         address = destination.address, destination.port, destination.protocol

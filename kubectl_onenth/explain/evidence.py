@@ -74,6 +74,7 @@ class Evidence:
         at_localhost: Maps ``(pod name, port)`` to whether the pod listens on localhost, for the
             ports that could be checked with a port-forward.
         first_round: The evidence of the first round alone, or None if there was no second.
+        is_outdated: Whether the results were discarded, because the objects kept changing.
     """
 
     responses: Mapping[str, NodeReport | NoResponse] = dataclasses.field(default_factory=dict)
@@ -86,6 +87,7 @@ class Evidence:
     pod_ports: Mapping[ConnectTarget, Connection] = dataclasses.field(default_factory=dict)
     at_localhost: Mapping[tuple[str, int], bool] = dataclasses.field(default_factory=dict)
     first_round: Evidence | None = None
+    is_outdated: bool = False
     cells: Sequence[Cell] = ()
     sample_pods: Mapping[str, PodObject] = dataclasses.field(default_factory=dict)
 

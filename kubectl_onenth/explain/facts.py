@@ -94,7 +94,8 @@ class Facts:
             that match its selector.
         dns: None unless the user named an existing Service.
         caveats: Sentences that say what was assumed, skipped or couldn't be read.
-        first_endpoints: What ``endpoints`` returned when the objects were first read.
+        read_at: When the objects were read, as a Unix time.
+        earlier: The objects as the command read them before, oldest first.
     """
 
     target: ExplainTarget
@@ -113,7 +114,8 @@ class Facts:
     other_namespaces: Sequence[str]
     dns: DnsFacts | None
     caveats: Sequence[str]
-    first_endpoints: Sequence[ServiceEndpoint] = ()
+    read_at: float
+    earlier: Sequence[Facts] = ()
     evidence: Evidence = dataclasses.field(default_factory=Evidence)
 
     @property
@@ -175,6 +177,11 @@ class Facts:
     def endpoints(self) -> list[ServiceEndpoint]:
         """Return the endpoints of all ``ports``."""
         return [endpoint for port in self.ports for endpoint in port.endpoints]
+
+    @property
+    def first_endpoints(self) -> list[ServiceEndpoint]:
+        """The ``endpoints`` when the objects were first read."""
+        return (self.earlier[0] if self.earlier else self).endpoints()
 
     @functools.cached_property
     def known_endpoints(self) -> dict[ConnectTarget, ServiceEndpoint]:

@@ -3,7 +3,6 @@
 That package's docstring says which probes are sent, and what their results mean.
 """
 
-import datetime as dt
 import functools
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -29,6 +28,7 @@ from kubectl_onenth.objects.nodes import MAX_NODES, ClusterNode
 from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.objects.service_facts import ServiceEndpoint
+from kubectl_onenth.reports.responses import parse_time
 
 #: Maximum number of nodes that also send as a pod, and that probe each sampled endpoint.
 MAX_SAMPLE_NODES = 5
@@ -36,7 +36,7 @@ _MAX_DNS_ENDPOINTS = 3
 #: Maximum number of pods per node to match against NetworkPolicies.
 _MAX_CANDIDATE_PODS = 20
 #: How long a pod may outlast its grace period in a rollout. This also allows for a wrong clock.
-_STUCK_AFTER = dt.timedelta(minutes=5)
+_STUCK_SECONDS = 300
 
 
 class Matrix(NamedTuple):
@@ -164,12 +164,12 @@ def _is_far(endpoint: ServiceEndpoint) -> bool:
     return not endpoint.node and ipaddress.ip_address(endpoint.ip).is_global
 
 
-def make_judge(facts: Facts, reads: Sequence[Facts]) -> Judge:
-    """Return the judge for ``facts.evidence``. ``reads`` has all of the run's reads so far."""
+def make_judge(facts: Facts) -> Judge:
+    """Return the judge for ``facts.evidence``."""
     endpoints: dict[Destination, set[str]] = {}
     known: set[str] = set()
     reports = facts.evidence.reports.values()
-    for read in reads:
+    for read in (*facts.earlier, facts):
         known.update(target.endpoint for target in read.known_endpoints)
         for destination in read.destinations:
             if destination.has_rules and (port := read.port_of(destination)):
@@ -209,15 +209,9 @@ def _stuck_endpoints(facts: Facts) -> Iterator[str]:
     for port in facts.all_ports:
         for endpoint in port.endpoints if port.service.publishes_unready_pods else ():
             pod = facts.pods.of_endpoint(endpoint)
-            if pod and _is_overdue(pod.metadata.deletion_timestamp or ""):
+            due = parse_time(pod.metadata.deletion_timestamp or "") if pod else None
+            if due is not None and facts.read_at - due > _STUCK_SECONDS:
                 yield endpoint.target.endpoint
-
-
-def _is_overdue(timestamp: str) -> bool:
-    try:
-        return dt.datetime.now(dt.UTC) - dt.datetime.fromisoformat(timestamp) > _STUCK_AFTER
-    except ValueError, TypeError:  # there is none, or it has no time zone
-        return False
 
 
 def _is_out_of_range(facts: Facts, result: ProbeResult) -> bool:

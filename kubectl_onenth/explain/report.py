@@ -1,15 +1,5 @@
-"""Assemble the report that ``kubectl onenth explain`` prints as text, JSON or YAML.
+"""Assemble the report that ``kubectl onenth explain`` prints as text, JSON or YAML."""
 
-The *verdict* is the one-line summary at the top. The most severe conclusion determines it:
-
-- A *fault* (a definite failure), an untested client or an inconclusive result stands alone.
-- A *note* (anything less severe) is followed by "otherwise connections pass", or the like.
-- With no conclusions, the verdict says what works, and on which nodes.
-
-The verdict says "connections pass" only if every cell of the matrix passed.
-"""
-
-import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -22,36 +12,43 @@ from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.target import Destination
 from agent.proxy.state.model import Algorithm
+from agent.report.status.document import QUIET_SECONDS
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault, nodes_text
+from kubectl_onenth.explain.checks.conclusion import (
+    Conclusion,
+    Severity,
+    has_fault,
+    nodes_text,
+    pod_list,
+)
 from kubectl_onenth.explain.checks.rules import describe_difference
 from kubectl_onenth.explain.compare import rule_for
 from kubectl_onenth.explain.evidence import can_be_tried
 from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.explain.matrix import MAX_SAMPLE_NODES
+from kubectl_onenth.explain.verdict import untested_parts, verdict
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     OverallResult,
-    assess,
     group_nodes,
     group_notes,
+    overall_result,
+    unchecked_nodes,
 )
+from kubectl_onenth.reports.failing_services import FailingRow, failing_lines
 from kubectl_onenth.reports.lines import (
     MAX_ITEMS,
     Line,
     advice,
     first_items,
-    format_node_count,
     node_list,
     paragraph,
-    pod_list,
     table,
 )
 
 #: Maximum number of a node's remarks on what it skipped.
 _MAX_SKIPPED = 5
-_NOTHING_COMPARED = "the objects look right, but no rules were compared"
 
 
 class NodeGroup(msgspec.Struct, frozen=True):
@@ -84,27 +81,37 @@ class ExplainReport(ClusterReport, frozen=True):
 
     Attributes:
         conclusions: What the checks found, with definite failures first.
-        sections: The evidence, with the nodes grouped by result.
+        failures: The real connections that failed in the last hour, on the nodes that were asked.
+        sections: Each destination's rules, with the nodes grouped by result.
+        traffic: Likewise for the probes and plain connections. The conclusions cover any that
+            didn't pass, so the text only has these with ``-o wide``.
         matrix: The cells that ``--connect`` probed.
         caveats: Sentences about API errors, assumptions and what the checks don't cover.
     """
 
     conclusions: list[Conclusion]
+    failures: list[FailingRow]
     sections: list[Section]
+    traffic: list[Section]
     matrix: list[MatrixCell]
     caveats: list[str]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
         """Yield the conclusions, the sections and the caveats."""
-        # The first conclusion's text is already in the report's headline, so show only its notes.
-        if self.conclusions:
-            yield from _note_lines(self.conclusions[0], wide=wide)
+        for first in self.conclusions[:1]:
+            if first.text not in self.verdict:
+                yield from paragraph(f"In full: {first.text}", 2)
+            yield from _note_lines(first, wide=wide)
         items = [_conclusion_lines(conclusion, wide=wide) for conclusion in self.conclusions[1:]]
         yield from first_items(items, MAX_ITEMS, wide=wide)
+        by_end = group_by(self.failures, lambda row: row.idle > QUIET_SECONDS)
+        for ended in (False, True):
+            yield from failing_lines(by_end.get(ended, ()), wide=wide, ended=ended)
 
         # Sections with the same content share it.
         items = []
-        for body, sections in group_by(self.sections, lambda each: _body(each, wide=wide)).items():
+        shown = [*self.sections, *(self.traffic if wide else ())]
+        for body, sections in group_by(shown, lambda each: _body(each, wide=wide)).items():
             titles = [paragraph(section.title, style="bold") for section in sections]
             items.append([Line(), *first_items(titles, MAX_ITEMS, wide=wide), *body])
         yield from first_items(items, 2 * MAX_ITEMS, wide=wide)
@@ -147,108 +154,38 @@ def _body(section: Section, *, wide: bool) -> tuple[Line, ...]:
     return tuple(first_items(items, MAX_ITEMS, wide=wide))
 
 
-def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport:
+def explain_report(
+    facts: Facts, conclusions: list[Conclusion], failures: list[FailingRow]
+) -> ExplainReport:
     """Build the report. ``conclusions`` must be ordered by severity."""
-    sections = [*_rule_sections(facts), _probe_section(facts), _connection_section(facts)]
+    traffic = _probe_section(facts), _connection_section(facts)
     responses = facts.evidence.responses.items()
-    verdict, result, unchecked = assess(
-        _verdict(facts, conclusions),
+    result = overall_result(
         responses,
         has_faults=has_fault(conclusions),
         needs_all_nodes=not any(node.name in facts.evidence.reports for node in facts.client_nodes),
     )
+    line = verdict(facts, conclusions, failures)
+    caveats = list_caveats(facts, conclusions)
+    if facts.evidence.cells and not has_fault(conclusions):
+        caveats[:0] = (
+            f"{each.capitalize()}." for each in untested_parts(facts) if each not in line
+        )
     is_untested = any(each.severity is Severity.UNTESTED for each in conclusions)
     cells = [cell for cell in facts.evidence.cells if not facts.is_for_dns(cell.path.destination)]
     is_suspect = not has_fault(conclusions) and judge.suspected_outages(cells)
     return ExplainReport(
-        verdict,
+        line,
         OverallResult.INCOMPLETE if is_untested or is_suspect else result,
-        unchecked,
+        unchecked_nodes(responses),
+        sample=facts.sample,
         conclusions=conclusions,
-        sections=[section for section in sections if section.groups],
+        failures=failures,
+        sections=[section for section in _rule_sections(facts) if section.groups],
+        traffic=[section for section in traffic if section.groups],
         matrix=[_matrix_cell(facts, cell) for cell in facts.evidence.cells],
-        caveats=list_caveats(facts, conclusions),
+        caveats=caveats,
     )
-
-
-def _verdict(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
-    target = facts.target.text
-    if has_fault(conclusions):
-        return f"{target}: {_first_fault(facts, conclusions)}"
-
-    result = _result_without_fault(facts, conclusions)
-    addresses = abbreviate_list(unique(endpoint.ip for endpoint in facts.endpoints()))
-    if facts.service and facts.service.is_headless:
-        result = f"headless, so clients connect directly to {addresses}; {result}"
-    elif facts.service and facts.service.external_name:
-        name = facts.service.external_name
-        result = f"an alias for {truncate(name)} ({addresses or 'not resolved'}); {result}"
-    return f"{target}: {result}"
-
-
-def _first_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
-    """Describe the first fault. If only one of two IP families fails, start by saying which."""
-    failing = {conclusion.family for conclusion in conclusions if conclusion.is_fault}
-    working = {port.family for port in facts.ports} - failing
-    if facts.connect:
-        by_family = group_by(facts.evidence.cells, lambda cell: cell.path.destination.family)
-        verdicts = {family: {c.verdict for c in cells} for family, cells in by_family.items()}
-        working = {family for family in working if verdicts.get(family) == {Verdict.PASS}}
-    first = conclusions[0]
-    if first.family and len(failing) == 1 and working:
-        return f"{working.pop().value} works, but {first.family.value} does not: {first.text}"
-    return first.text
-
-
-def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
-    evidence = facts.evidence
-    nodes = list(evidence.reports)
-    if conclusions and (conclusions[0].severity is not Severity.NOTE or not nodes):
-        return conclusions[0].text
-    if not nodes:
-        return "no node responded" if evidence.responses else "no connection was checked"
-
-    prefix = f"{conclusions[0].text}; otherwise " if conclusions else ""
-    if evidence.cells:
-        return prefix + _matrix_result(facts, with_nodes=not conclusions)
-
-    # kube-proxy's nodes weren't compared.
-    nodes = [name for name in nodes if evidence.reports[name].absence is None]
-    if not nodes or facts.is_dns_only:
-        return prefix + _NOTHING_COMPARED
-    place = format_node_count(nodes, len(evidence.responses))
-    place = facts.client.node if facts.client.node in nodes else place
-    return f"{prefix}the rules are up to date" + ("" if conclusions else f" on {place}")
-
-
-def _matrix_result(facts: Facts, *, with_nodes: bool) -> str:
-    """Sum up a matrix in which no cell failed, and say what it left out."""
-    cells = [cell for cell in facts.evidence.cells if not cell.is_obsolete]
-    destinations = facts.destinations
-    own = [cell for cell in cells if not facts.is_for_dns(cell.path.destination)]
-    limits = []
-    obsolete = (facts.endpoint_of(cell) for cell in facts.evidence.cells if cell.is_obsolete)
-    endpoints = set(facts.endpoints()).difference(obsolete)
-    reached = endpoints.intersection(map(facts.endpoint_of, own))
-    if (reached or endpoints.isdisjoint(facts.first_endpoints)) and len(reached) < len(endpoints):
-        limits.append(f"only {len(reached)} of {len(endpoints):,} endpoints were probed")
-    # A pod's connections are forwarded, so they meet other firewall rules than a node's own.
-    is_for_pods = not (facts.client.origin or all(each.is_external for each in destinations))
-    if is_for_pods and not any(cell.path.source.origin is Origin.POD for cell in cells):
-        limits.append("no client pod was tested")
-    if summary := judge.summary(cells, facts.describe):
-        return "; ".join((summary, *limits))
-
-    text = judge.success(cell.path.destination for cell in own)
-    if with_nodes:
-        # A node doesn't pass if a Local traffic policy makes it drop some of the traffic.
-        pairs = itertools.product(destinations, facts.client_nodes)
-        dropping = unique(node.name for d, node in pairs if facts.lacks_local_endpoint(d, node))
-        passing = unique(cell.node for cell in cells if cell.node not in dropping)
-        text += f" on {format_node_count(passing, len(facts.client_nodes))}"
-        if dropping:
-            limits.insert(0, f"a Local traffic policy drops some on {nodes_text(facts, dropping)}")
-    return f"{text}, but {' and '.join(limits)}" if limits else text
 
 
 def _groups(results: Iterable[tuple[str, tuple[str, bool]]]) -> list[NodeGroup]:
@@ -313,19 +250,17 @@ def _matrix_cell(facts: Facts, cell: judge.Cell) -> MatrixCell:
 
 
 def _probe_section(facts: Facts) -> Section:
-    """Sum up the matrix. Only the cells that didn't pass are listed with their destinations."""
-    cells = facts.evidence.cells
-    if any(cell.verdict is Verdict.FAIL for cell in cells):
-        cells = [cell for cell in cells if cell.verdict is not Verdict.UNKNOWN]  # for brevity
+    """Sum up the matrix. A node's paths are named, unless all of them passed."""
     results = []
-    for same in group_by(cells, lambda cell: (cell.verdict, cell.text, cell.fate.rule)).values():
-        verdict, text, rule = same[0].verdict, same[0].text, same[0].fate.rule
-        if verdict is not Verdict.PASS:
-            text = f"to {abbreviate_list(unique(cell.path.label for cell in same))}: {text}"
-        elif all(facts.is_for_dns(cell.path.destination) for cell in same):
-            continue
-        text += f". The rule: {rule}" if rule and verdict is Verdict.UNKNOWN else ""
-        results += [(cell.node, (text, verdict is Verdict.FAIL)) for cell in same]
+    for node, row in group_by(facts.evidence.cells, lambda cell: cell.node).items():
+        groups = group_by(row, lambda cell: (cell.text, cell.verdict is Verdict.FAIL))
+        for (text, has_failed), same in groups.items():
+            sources = abbreviate_list(unique(facts.describe(cell.path.source) for cell in same))
+            path = (
+                f"from {sources} to {abbreviate_list(unique(cell.path.label for cell in same))}: "
+            )
+            has_passed = all(cell.verdict is Verdict.PASS for cell in row)
+            results.append((node, (text if has_passed else path + text, has_failed)))
 
     kinds = {Origin.NODE: "nodes", Origin.POD: "pods", Origin.OUTSIDE: "outside"}
     clients = [facts.describe(source) for source in facts.client.sources if source.ip]
@@ -361,7 +296,7 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
     if evidence.had_transient_failure:
         caveats.append("A failure did not recur, as is normal while pods start or stop.")
 
-    if evidence.reports and not has_fault(conclusions):
+    if evidence.reports and not (has_fault(conclusions) or evidence.is_outdated):
         caveats += _cluster_caveats(facts)
         if facts.connect:
             caveats.append(_not_checked(facts))

@@ -2,7 +2,8 @@
 
 Objects and nodes are read at different times, and pods come and go, so a change in between can look
 like a failure. After any failure, we therefore pause and look again, and report what recurs.
-If a rollout replaces every pod in the meantime, the report may name only the symptom.
+If a rollout replaces every pod in the meantime, the report may name only the symptom. After a
+larger change, such as the loss of the last endpoint, we start over once.
 """
 
 import dataclasses
@@ -11,9 +12,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.text import abbreviate_list, truncate, unique
+from agent.diagnostics.recent_failures import failures_at
+from agent.text import fitting_list, truncate, unique
 from kubectl_onenth.explain import probe
-from kubectl_onenth.explain.checks import dns, listeners, pods, probes, rules, service
+from kubectl_onenth.explain.checks import changes, dns, listeners, pods, probes, rules, service
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
 from kubectl_onenth.explain.compare import repeated_evidence, without_passing_differences
 from kubectl_onenth.explain.evidence import Evidence
@@ -22,6 +24,8 @@ from kubectl_onenth.explain.matrix import make_judge
 from kubectl_onenth.explain.read import ObjectReader
 from kubectl_onenth.explain.report import ExplainReport, explain_report
 from kubectl_onenth.reports.cluster_report import unchecked_nodes
+from kubectl_onenth.reports.failing_services import merge_failing
+from kubectl_onenth.reports.pod_names import PodNames
 from kubectl_onenth.reports.responses import NoResponseCause
 
 if TYPE_CHECKING:
@@ -34,7 +38,9 @@ CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     rules.check_ejections,
     rules.check_source_ranges,
     service.check,
+    changes.check,
     pods.check,
+    pods.check_restarts,
     pods.check_client,
     rules.check,
     listeners.check,
@@ -42,6 +48,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     dns.check,
     probes.remarks,
     pods.remarks,
+    probes.check_unknown,
     service.remarks,
 )
 
@@ -54,10 +61,16 @@ def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> Explai
             because the client pod doesn't exist.
     """
     diagnosis = _Diagnosis(agent_runner, request)
-    facts = diagnosis.first_look()
-    if _needs_second_round(facts):
-        facts = diagnosis.second_look(facts)
-    return explain_report(facts, run_checks(facts)).of_sample(facts.sample)
+    facts = diagnosis.run()
+    if facts.evidence.is_outdated:
+        facts = diagnosis.run()
+
+    own = {
+        name: failures_at(facts.destinations, r.failures)
+        for name, r in facts.evidence.reports.items()
+    }
+    failures = merge_failing(own, PodNames(agent_runner.client.pods))
+    return explain_report(facts, run_checks(facts), failures)
 
 
 class _Diagnosis:
@@ -69,33 +82,40 @@ class _Diagnosis:
         self._addresses: list[str] = []  # what an ExternalName resolves to
         self._reads: list[Facts] = []
 
-    def first_look(self) -> Facts:
-        """Return the objects, with the evidence of one round."""
+    def run(self) -> Facts:
+        """Return the latest objects, with the evidence that has lasted and still applies."""
         facts = self._read()
         if facts.connect and facts.service and facts.service.external_name:
             self._addresses = probe.resolve_external_name(self._agent_runner, facts)
+            self._reads.pop()  # it has no endpoints yet
             facts = self._read()
+        start = len(facts.earlier)
 
         evidence = probe.first_round(self._agent_runner, facts)
         if evidence.differences:
             # A short-lived pod can be in the rules in both rounds, but in neither read around them.
             evidence = without_passing_differences(self._read(), evidence)
-        return self._judged(facts, evidence)
+        facts = _judged(facts, evidence)
+        if _needs_second_round(facts):
+            second = probe.second_round(self._agent_runner, facts)
+            latest = self._read()
+            facts = _judged(latest, repeated_evidence(latest, facts.evidence, second))
 
-    def second_look(self, earlier: Facts) -> Facts:
-        """Repeat what failed, and return the latest objects with the evidence that has lasted."""
-        second = probe.second_round(self._agent_runner, earlier)
-        facts = self._read()
-        return self._judged(facts, repeated_evidence(facts, earlier.evidence, second))
+        if changes.has_changed(*self._reads[start:]):
+            evidence = Evidence(facts.evidence.responses, is_outdated=True)
+            return dataclasses.replace(self._reads[-1], evidence=evidence)
+        return facts
 
     def _read(self) -> Facts:
-        self._reads.append(self._reader.read(self._addresses))
-        return dataclasses.replace(self._reads[-1], first_endpoints=self._reads[0].endpoints())
+        facts = self._reader.read(self._addresses)
+        self._reads.append(dataclasses.replace(facts, earlier=tuple(self._reads)))
+        return self._reads[-1]
 
-    def _judged(self, facts: Facts, evidence: Evidence) -> Facts:
-        """Return the facts with the evidence, and with the judge's verdicts on it."""
-        judge = make_judge(dataclasses.replace(facts, evidence=evidence), self._reads)
-        return dataclasses.replace(facts, evidence=evidence.judged_by(judge))
+
+def _judged(facts: Facts, evidence: Evidence) -> Facts:
+    """Return the facts with the evidence, and with the judge's verdicts on it."""
+    judge = make_judge(dataclasses.replace(facts, evidence=evidence))
+    return dataclasses.replace(facts, evidence=evidence.judged_by(judge))
 
 
 def _needs_second_round(facts: Facts) -> bool:
@@ -133,9 +153,8 @@ def _stopped_agents(facts: Facts) -> Iterator[Conclusion]:
             NoResponseCause.NOT_RUNNING,
             NoResponseCause.UNSUPPORTED,
         }:
-            yield Conclusion(
-                f"on {abbreviate_list(group.nodes)}, {group.reason}", severity=Severity.NOTE
-            )
+            text = f"on {fitting_list(group.nodes)}, {group.reason}"
+            yield Conclusion(text, severity=Severity.NOTE, unchecked=tuple(group.nodes))
 
 
 def _merge_duplicates(conclusions: Iterable[Conclusion]) -> list[Conclusion]:

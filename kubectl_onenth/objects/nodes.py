@@ -17,6 +17,8 @@ AGENT_CONTAINER = "onenth"
 KUBE_PROXY_SELECTORS = ("k8s-app=kube-proxy", "component=kube-proxy")
 #: With more agents than this, ``explain`` and ``top`` ask a sample of this size.
 MAX_NODES = 100
+#: kubeadm and Talos put this label on control plane nodes.
+LABEL_NO_LOAD_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 
 
 class _Condition(Struct, frozen=True):
@@ -71,6 +73,7 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     is_unsupported: bool = False
     external_ips: tuple[str, ...] = ()
     has_kube_proxy: bool = False
+    is_excluded_from_load_balancers: bool = False
 
     @property
     def has_running_agent(self) -> bool:
@@ -176,6 +179,7 @@ def _cluster_node(node: NodeObject, agents: list[AgentPod]) -> ClusterNode:
         is_ready=_Condition("Ready", "True") in (node.status.conditions or ()),
         agent=max(agents, key=lambda pod: (pod.is_ready, not pod.not_running), default=None),
         is_unsupported=not agents and _is_unsupported(labels),
+        is_excluded_from_load_balancers=LABEL_NO_LOAD_BALANCERS in labels,
         external_ips=tuple(entry.address for entry in addresses if entry.type == "ExternalIP"),
     )
 

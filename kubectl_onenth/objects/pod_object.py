@@ -59,6 +59,7 @@ class _StateDetails(Struct, frozen=True):
     reason: str = ""
     message: str = ""
     exit_code: int = 0
+    finished_at: str | None = None
 
 
 class ContainerStatus(Struct, frozen=True):
@@ -70,6 +71,7 @@ class ContainerStatus(Struct, frozen=True):
     name: str = ""
     ready: bool = False
     started: bool | None = None
+    restart_count: int = 0
     image_id: str = msgspec.field(default="", name="imageID")
     state: dict[str, _StateDetails] | None = None
     last_state: dict[str, _StateDetails] | None = None
@@ -162,6 +164,11 @@ class PodObject(Struct, frozen=True):
         """The statuses of all containers, with init containers first."""
         status = self.status
         return [*(status.init_container_statuses or ()), *(status.container_statuses or ())]
+
+    @property
+    def restart_count(self) -> int:
+        """How often its containers have been restarted, in all."""
+        return sum(status.restart_count for status in self.container_statuses)
 
     @property
     def has_terminated(self) -> bool:

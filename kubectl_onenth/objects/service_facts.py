@@ -223,6 +223,11 @@ class ServiceFacts:
         return bool(self._service.spec.health_check_node_port)
 
     @property
+    def source_ranges_origin(self) -> str:
+        """The field or annotation that has the source ranges."""
+        return source_ranges_of(self._service)[1]
+
+    @property
     def families(self) -> list[Family]:
         """The IP families in which the Service has a cluster IP."""
         return unique(family for family, _ in self._ports)
@@ -315,7 +320,7 @@ class ServiceFacts:
 
     def describe_source_ranges(self, destination: Destination) -> str:
         """Return a clause that says which clients may use a restricted destination."""
-        _, origin = source_ranges_of(self._service)
+        origin = self.source_ranges_origin
         if self.denies_everyone(destination):
             family = destination.family.value
             return f"{origin} has no {family} range, so it allows no {family} client"

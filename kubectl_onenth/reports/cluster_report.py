@@ -6,12 +6,11 @@ checked.
 
 import enum
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Self
 
 import msgspec
 
 from agent.first_line import Rank, Statement
-from agent.text import group_by, pluralize, truncate, unique
+from agent.text import group_by, truncate, unique
 from kubectl_onenth.objects.nodes import NodeSample
 from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
@@ -77,13 +76,6 @@ class ClusterReport(_Sampled, frozen=True):
         """Whether all nodes were checked that had to be, whatever was found."""
         causes = {group.cause for group in self.unchecked} - {NoResponseCause.KUBE_PROXY}
         return self.result is not OverallResult.INCOMPLETE and not causes
-
-    def of_sample(self, sample: NodeSample | None) -> Self:
-        """Return the report, marked as covering only a sample of the nodes if there is one."""
-        if sample is None:
-            return self
-        verdict = f"{self.verdict} {sample_suffix(sample)}"
-        return msgspec.structs.replace(self, verdict=verdict, sample=sample)
 
     def lines(self, *, wide: bool) -> Iterator[Line]:
         """Yield the report as text. The first line is the verdict."""
@@ -165,28 +157,3 @@ def overall_result(
     if not needs_all_nodes and any(node not in missing for node, _ in responses):
         unchecked = [group for group in unchecked if group.cause is not NoResponseCause.KUBE_PROXY]
     return OverallResult.INCOMPLETE if unchecked else OverallResult.OK
-
-
-def assess(
-    verdict: str,
-    responses: Iterable[tuple[str, object]],
-    *,
-    has_faults: bool,
-    needs_all_nodes: bool = True,
-) -> tuple[str, OverallResult, list[UncheckedNodes]]:
-    """Return the verdict with a count of the unchecked nodes, the result, and those nodes."""
-    responses = list(responses)
-    unchecked = unchecked_nodes(responses)
-    nodes = {node for group in unchecked for node in group.nodes}
-    others = {
-        node
-        for group in unchecked
-        for node in group.nodes
-        if group.cause is not NoResponseCause.KUBE_PROXY
-    }
-    if with_kube_proxy := nodes - others:
-        verdict += f"; {pluralize(len(with_kube_proxy), 'node runs', 'nodes run')} kube-proxy"
-    if others:
-        verdict += f"; {pluralize(len(others), 'node')} not checked"
-    result = overall_result(responses, has_faults=has_faults, needs_all_nodes=needs_all_nodes)
-    return verdict, result, unchecked

@@ -4,11 +4,10 @@ Much of the content comes from nodes and is untrusted, so it must go through ``p
 reaches a terminal. Throughout, ``wide`` means ``-o wide``, which turns off abbreviation.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from agent.text import MAX_NAMES, abbreviate_list, pluralize, unique, wrap_paragraph
-from kubectl_onenth.objects.service_facts import ServiceEndpoint
+from agent.text import MAX_NAMES, abbreviate_list, pluralize, wrap_paragraph
 
 #: The number of items that a long section is cut down to, unless ``-o wide`` is given.
 MAX_ITEMS = 5
@@ -30,20 +29,6 @@ def paragraph(text: str, indent: int = 0, style: str = "") -> list[Line]:
 def advice(text: str, indent: int = 0) -> list[Line]:
     """Wrap a suggested fix or other hint into dimmed, evenly indented lines."""
     return [Line(line, "dim") for line in wrap_paragraph(text, indent, indent)]
-
-
-def pod_list(names: Iterable[str]) -> str:
-    """Return "pod a" or "pods a, b", dropping duplicates and abbreviating a long list."""
-    pods = unique(names)
-    return f"{'pod' if len(pods) == 1 else 'pods'} {abbreviate_list(pods)}"
-
-
-def endpoint_list(endpoints: Sequence[ServiceEndpoint]) -> str:
-    """Return "pods a, b", or a plain list such as "a, 10.0.0.1" if some endpoint has no pod."""
-    names = unique(endpoint.name for endpoint in endpoints)
-    return (
-        pod_list(names) if all(endpoint.pod for endpoint in endpoints) else abbreviate_list(names)
-    )
 
 
 def node_list(nodes: Sequence[str], *, wide: bool) -> str:

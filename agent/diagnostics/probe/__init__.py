@@ -79,9 +79,10 @@ What is reported
 
 **The first line** is the first failure, with the rule or hop from the trace. Without one, it says
 that connections "fail even from its own node", or that packets are lost between two nodes. It says
-"connections pass" only if every cell passed, and otherwise "11 of 13 paths pass; not known: ...".
-It also says if the endpoints were a sample, or no pod was tested. Unknown cells alone exit with 0.
-The status is 2 if no path was tested at all, or the cells are ``judge.suspected_outages``.
+"connections pass" only if every cell passed. Otherwise, it says what happened to the most worrying
+unknown cell (``summary.py``), and the doubt follows below. It also says if the endpoints were a
+sample, or no pod was tested. Unknown cells alone exit with 0. The status is 2 if no path was tested
+at all, or the cells are ``judge.suspected_outages``.
 
 **Verify uses the same rows and the same judge** on one node (``firewalls.py``), starting with
 ``default/kubernetes`` from a local pod. It adds probes that arrive from another node, one of them

@@ -2,7 +2,7 @@
 
 The package's docstring defines the three verdicts. Start with ``Judge.cells``, which gives them.
 Before it, ``follow`` combines what the nodes saw of each probe into one result. After it,
-``summary`` and ``success`` word the first line.
+``summary.py`` words the first line.
 """
 
 import dataclasses
@@ -27,7 +27,7 @@ from agent.diagnostics.probe.model import (
 )
 from agent.diagnostics.probe.plan import MAX_PROBES
 from agent.diagnostics.target import Destination, DestinationKind
-from agent.text import abbreviate_list, group_by
+from agent.text import group_by
 
 #: A match on the source address, as iptables or nft prints it.
 _SOURCE_MATCH = re.compile(r" -s | --src-range | --match-set \S+ src |\bip6? saddr ")
@@ -316,24 +316,6 @@ def _masquerades_pod(result: ProbeResult) -> bool:
     return is_replaced and path.source.origin is Origin.POD and not path.aim
 
 
-def summary(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
-    """Return "11 of 13 paths pass; not known: ...", or "" if every cell passed.
-
-    The phrase quotes the most worrying unknown cell. ``describe`` returns a client's name.
-    """
-    cells = [cell for cell in cells if not cell.is_obsolete]
-    passed = sum(cell.verdict is Verdict.PASS for cell in cells)
-    text = f"{passed:,} of {len(cells):,} paths pass"
-    unknown = [cell for cell in cells if cell.verdict is Verdict.UNKNOWN]
-    if not unknown:
-        return "" if passed == len(cells) else text
-
-    worst = max(unknown, key=lambda cell: (cell.fate.has_cause, cell.fate.has_failed))
-    nodes = [cell.node for cell in unknown if (cell.path, cell.text) == (worst.path, worst.text)]
-    path = f"from {describe(worst.path.source)} to {worst.path.label} on {abbreviate_list(nodes)}"
-    return f"{text}; not known: {path}: {worst.text}"
-
-
 def suspected_outages(cells: Iterable[Cell]) -> list[Cell]:
     """Return the cells that suggest an outage, even if none proves it.
 
@@ -358,11 +340,3 @@ def why_untested(cells: Sequence[Cell]) -> str:
     if any(cell.fate.outcome is not Outcome.UNSEEN for cell in cells):
         return ""
     return cells[0].text if cells else "the client has no address to connect to"
-
-
-def success(destinations: Iterable[Destination]) -> str:
-    """Return what it shows if every path to these addresses passed."""
-    protocols = {d.protocol for d in destinations if d.kind is not DestinationKind.HEALTH_CHECK}
-    if "udp" not in protocols:
-        return "connections pass"
-    return "connections pass and datagrams arrive" if "tcp" in protocols else "datagrams arrive"

@@ -170,7 +170,7 @@ class _Prober:
             fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], None)
             # If it is lost on this node, a route has a lower MTU, which the client is told about.
             if fate.endpoint == endpoint and fate.outcome in {Outcome.NO_REPLY, Outcome.STOPPED}:
-                text = f"small packets pass, but those of {packet.size} bytes don't; check the MTU"
+                text = f"{packet.size}-byte packets are lost"
                 self._fates[sequence] = replace(fate, outcome=Outcome.TOO_LARGE, text=text)
 
     def _needs_dnat(self, destination: Destination) -> bool:

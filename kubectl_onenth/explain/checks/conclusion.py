@@ -1,18 +1,15 @@
-"""The result type shared by all checks of ``kubectl onenth explain``.
-
-The *verdict* is the one-line summary at the top of the output. It is based on the most severe
-conclusion.
-"""
+"""The result type shared by all checks of ``kubectl onenth explain``."""
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
 from agent.addresses import Family
 from agent.diagnostics.target import Destination
-from agent.text import MAX_NAMES, abbreviate_list
+from agent.text import MAX_NAMES, abbreviate_list, fitting_list, unique
 from kubectl_onenth.explain.facts import Facts
+from kubectl_onenth.objects.service_facts import ServiceEndpoint
 from kubectl_onenth.reports.lines import format_node_count
 
 
@@ -35,12 +32,17 @@ class Conclusion(msgspec.Struct, frozen=True):
         text: A phrase that can serve as the verdict, such as "the pods have no IPv6 address".
         notes: Sentences that give the evidence, and a suggested fix if the evidence supports one.
         family: The affected IP family, or None if the conclusion isn't specific to one.
+        brief: What the first line says instead of ``text`` if that is too long. By default, the
+            end of ``text`` is cut off.
+        unchecked: The nodes without a response that ``text`` already accounts for.
     """
 
     text: str
     notes: tuple[str, ...] = ()
     severity: Severity = Severity.FAULT
     family: Family | None = None
+    brief: str = ""
+    unchecked: tuple[str, ...] = ()
 
     @property
     def is_fault(self) -> bool:
@@ -62,7 +64,8 @@ class Conclusion(msgspec.Struct, frozen=True):
         server = dns.port.service.name if dns.port and dns.uses_dns_service else dns.server
         verb = "fail" if self.is_fault else "may fail"
         text = f"DNS lookups from pod {pod.name} {verb} at {server}: {self.text}"
-        conclusion = msgspec.structs.replace(self, text=text, family=None)
+        brief = f"DNS lookups {verb}: {self.brief or self.text}"
+        conclusion = msgspec.structs.replace(self, text=text, family=None, brief=brief)
         return conclusion.downgraded() if dns.is_server_assumed else conclusion
 
 
@@ -72,11 +75,35 @@ def failure_text(facts: Facts, destination: Destination, verb: str, nodes: Seque
     return f"{subject} {verb} on {nodes_text(facts, nodes)}"
 
 
+def failure(
+    facts: Facts, destination: Destination, nodes: Sequence[str], cause: str, *notes: str
+) -> Conclusion:
+    """Return the fault that connections to a destination fail on some nodes."""
+    text = f"{failure_text(facts, destination, 'fail', nodes)}: {cause}"
+    subject = "some connections fail " if destination.is_external else ""
+    brief = f"{subject}on {nodes_text(facts, nodes)}: {cause}"
+    return Conclusion(text, notes, family=destination.family, brief=brief)
+
+
+def pod_list(names: Iterable[str], join: Callable[[list[str]], str] = abbreviate_list) -> str:
+    """Return "pod a" or "pods a, b". For the first line, ``join`` should be ``fitting_list``."""
+    pods = unique(names)
+    return f"{'pod' if len(pods) == 1 else 'pods'} {join(pods)}"
+
+
+def endpoint_list(
+    endpoints: Sequence[ServiceEndpoint], join: Callable[[list[str]], str] = abbreviate_list
+) -> str:
+    """Like ``pod_list``, but return a plain list such as "a, 10.0.0.1" if some aren't pods."""
+    names = unique(endpoint.name for endpoint in endpoints)
+    return pod_list(names, join) if all(endpoint.pod for endpoint in endpoints) else join(names)
+
+
 def nodes_text(facts: Facts, nodes: Sequence[str]) -> str:
     """Return a few nodes' names, or else a count such as "all 3 nodes" or "7 of 50 nodes"."""
     total = len(facts.evidence.responses)
     if len(nodes) <= MAX_NAMES and (len(nodes) < len(facts.nodes) or not facts.has_all_nodes):
-        return abbreviate_list(nodes)
+        return fitting_list(nodes)
     return format_node_count(nodes, max(total, len(nodes)))
 
 

@@ -58,7 +58,8 @@ def _node_resolver_note(pod: PodObject) -> Conclusion:
     correct_policy = "ClusterFirstWithHostNet" if pod.spec.host_network else "ClusterFirst"
     text = f"pod {pod.name} uses its node's DNS server, not the cluster's DNS: {cause}"
     remedy = f"Set dnsPolicy to {correct_policy} if the pod can't resolve Service names."
-    return Conclusion(text, (remedy,), Severity.NOTE)
+    brief = f"the client doesn't use the cluster's DNS: {cause}"
+    return Conclusion(text, (remedy,), Severity.NOTE, brief=brief)
 
 
 def _other_server_note(dns: DnsFacts, pod: PodObject) -> Conclusion:
@@ -85,7 +86,10 @@ def _check_outage(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
     else:
         text = f"the cluster's DNS {port.service.name} has no ready endpoint: {cause.text}"
         is_used = dns.uses_dns_service and not dns.is_server_assumed
-        yield Conclusion(text, cause.notes, Severity.FAULT if is_used else Severity.NOTE)
+        brief = f"the cluster's DNS is down: {cause.brief or cause.text}"
+        yield Conclusion(
+            text, cause.notes, Severity.FAULT if is_used else Severity.NOTE, brief=brief
+        )
 
 
 def _was_answered(facts: Facts) -> bool:

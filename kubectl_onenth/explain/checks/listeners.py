@@ -14,14 +14,13 @@ from msgspec.structs import replace
 
 from agent.addresses import WILDCARDS, Family
 from agent.diagnostics.probe.model import ConnectResult
-from agent.text import abbreviate_list
-from kubectl_onenth.explain.checks.conclusion import Conclusion
+from agent.text import abbreviate_list, fitting_list
+from kubectl_onenth.explain.checks.conclusion import Conclusion, endpoint_list
 from kubectl_onenth.explain.evidence import Attempt, candidate_ports
 from kubectl_onenth.explain.facts import CheckedPort, Facts
 from kubectl_onenth.objects.pod_object import PodObject, labels_text
 from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
-from kubectl_onenth.reports.lines import endpoint_list
 
 _RULES_IN_POD = "rules inside the pod, such as a service mesh's redirect to a missing sidecar"
 _NO_PORT_FORWARD = (
@@ -61,6 +60,9 @@ class _RefusedPort:
 
     def conclusion(self) -> Conclusion:
         """Return the first explanation that fits, along with any others that remain possible."""
+        if self._has_restarted():  # so its ports were tried at different stages of its life
+            return Conclusion(f"pod {self._pod_name} refused connections while it was restarting")
+
         cause = self.wrong_family() or self.only_localhost()
         # While a pod is starting, its open ports and its labels are no evidence of a mistake.
         if cause is None and self._pod and not why_not_ready(self._pod):
@@ -105,10 +107,10 @@ class _RefusedPort:
             f"Otherwise, look for {_RULES_IN_POD}.",
         )
         text = (
-            f"{endpoint.port_text} is reachable only on localhost: either the server is bound to"
-            " it, or rules inside the pod refuse other clients"
+            f"{endpoint.port_text} is reachable only on localhost: the server is bound to it, or"
+            " rules inside the pod refuse others"
         )
-        return Conclusion(text, notes)
+        return Conclusion(text, notes, brief=text.partition(":")[0])
 
     def wrong_pods(self) -> Conclusion | None:
         """Detect an overly broad selector: the refusing and accepting pods differ in labels."""
@@ -125,11 +127,9 @@ class _RefusedPort:
         # A pod that declares the port is probably meant to serve it, so don't suggest excluding it.
         if labels and not any(map(self._declares_port, refusing_pods)):
             notes.append(f"To exclude the others, add {labels} to the selector.")
-        text = (
-            f"the selector also matches {endpoint_list(self._refusing)}, where nothing listens on"
-            f" {self._endpoint.port_text}"
-        )
-        return Conclusion(text, tuple(notes))
+        subject = f"the selector also matches {endpoint_list(self._refusing, fitting_list)}"
+        text = f"{subject}, where nothing listens on {self._endpoint.port_text}"
+        return Conclusion(text, tuple(notes), brief=subject)
 
     def wrong_port(self) -> Conclusion | None:
         """Detect a pod that listens on a different port or protocol than clients are sent to."""
@@ -178,7 +178,8 @@ class _RefusedPort:
             notes.append(
                 f"Nothing listens on this port on localhost in pod {self._pod_name} either."
             )
-        text = f"nothing listens on {endpoint.port_text} in {endpoint_list(self._refusing)}"
+        pods = endpoint_list(self._refusing, fitting_list)
+        text = f"nothing listens on {endpoint.port_text} in {pods}"
         return Conclusion(text, tuple(notes))
 
     def _other_ports(self, result: ConnectResult) -> list[ServiceEndpoint]:
@@ -193,6 +194,10 @@ class _RefusedPort:
             for port in candidate_ports(self._pod, self._endpoint, self._port.spec)
             if port != self._endpoint and self._facts.evidence.result_at(port) is result
         ]
+
+    def _has_restarted(self) -> bool:
+        earlier = (read.pods.of_endpoint(self._endpoint) for read in self._facts.earlier)
+        return len({pod.restart_count for pod in (*earlier, self._pod) if pod}) > 1
 
     def _pods_of(self, endpoints: Iterable[ServiceEndpoint]) -> list[PodObject]:
         pods = map(self._facts.pods.of_endpoint, endpoints)

@@ -6,8 +6,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from agent.diagnostics.probe.model import Outcome
-from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
+from agent.text import (
+    MAX_NAMES,
+    abbreviate_list,
+    fitting_list,
+    format_age,
+    group_by,
+    pluralize,
+    truncate,
+    unique,
+)
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, pod_list
 from kubectl_onenth.explain.facts import CheckedPort, Facts
 from kubectl_onenth.objects.pod_object import PodObject, labels_text
 from kubectl_onenth.objects.readiness import (
@@ -17,19 +26,22 @@ from kubectl_onenth.objects.readiness import (
     why_not_ready,
 )
 from kubectl_onenth.objects.service_facts import PortSpec, ServiceFacts
-from kubectl_onenth.reports.lines import pod_list
+from kubectl_onenth.reports.responses import parse_time
 
 #: Labels with at least this difflib similarity to the selector are shown as a likely typo.
 _TYPO_SIMILARITY = 0.8
 #: Limits on the cost of that search: the number of label sets, and the characters in each.
 _MAX_LABEL_SETS = 2000
 _MAX_LABELS_LENGTH = 200
-#: About how much of a pod's error message goes on the first line.
+#: About how much of a pod's error message goes in a conclusion, and in its brief form.
 _MAX_CAUSE_LENGTH = 120
+_MAX_BRIEF_LENGTH = 85
 #: The termination reasons with which containerd and CRI-O say that there is no log.
 _NEVER_STARTED = {"StartError", "ContainerCannotRun"}
 #: Maximum number of endpoints to examine per Service port.
 _MAX_ENDPOINTS_PER_PORT = 200
+#: How long a container's exit is worth mentioning.
+_RECENT_SECONDS = 600
 _UNDECLARED_PORT_NOTE = "A pod can listen on an undeclared port. Run with --connect to test it."
 
 
@@ -41,6 +53,39 @@ def check(facts: Facts) -> Iterator[Conclusion]:
             yield from _published_unready_pods(facts, port)
         elif not port.service.external_name:
             yield replace(why_no_endpoints(facts, port), family=port.family)
+
+
+def check_restarts(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note about the latest restart of an endpoint, since probes see only the present."""
+    restarts = []
+    for pod in filter(None, map(facts.pods.of_endpoint, facts.endpoints())):
+        for status in pod.container_statuses:
+            exited = (status.last_state or {}).get("terminated")
+            if exited is None:
+                continue
+            age = facts.read_at - (parse_time(exited.finished_at or "") or 0)
+            # An init container may well have been retried before the pod became ready.
+            if age < _RECENT_SECONDS and pod.container(status.name):
+                reason = exited.reason or f"exit code {exited.exit_code}"
+                restarts.append((max(round(age), 0), pod, status, reason))
+    if not restarts:
+        return
+
+    restarts.sort(key=lambda restart: restart[0])
+    age, pod, status, reason = restarts[0]
+    notes = [
+        f"Container {status.name} has had {pluralize(status.restart_count, 'restart')}.",
+        _previous_log(pod, status.name),
+    ]
+    if others := [each.name for _, each, _, _ in restarts if each is not pod]:
+        notes.append(f"Also restarted recently: {pod_list(others)}.")
+    text = f"pod {pod.name} restarted {format_age(age)} ago ({reason})"
+    yield Conclusion(text, tuple(notes), Severity.NOTE)
+
+
+def _previous_log(pod: PodObject, container: str) -> str:
+    command = f"kubectl -n {pod.namespace} logs {pod.name} -c {container} --previous"
+    return f"'{command}' shows the log of the last run."
 
 
 def check_client(facts: Facts) -> Iterator[Conclusion]:
@@ -63,7 +108,9 @@ def remarks(facts: Facts) -> Iterator[Conclusion]:
                 names.add(pod.name)
     if names and facts.connect:
         text = f"a rollout or scale-down is in progress, and removes {pod_list(sorted(names))}"
-        yield Conclusion(text, severity=Severity.NOTE)
+        yield Conclusion(
+            text, severity=Severity.NOTE, brief="a rollout or scale-down is in progress"
+        )
 
 
 def why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
@@ -87,7 +134,7 @@ def why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
     if not any(family in pod.ips for pod in ready_pods):
         return Conclusion(f"the pods have no {family.value} address")
 
-    names = pod_list(pod.name for pod in ready_pods)
+    names = pod_list((pod.name for pod in ready_pods), fitting_list)
     notes = tuple(service.why_no_endpoints(spec, family))
     return Conclusion(f"the EndpointSlices are missing the ready {names} for port {spec}", notes)
 
@@ -109,20 +156,26 @@ def _no_ready_pod(facts: Facts, pods: Sequence[PodObject]) -> Conclusion:
     nodes = unique(each.spec.node_name for each in affected)
     if all(name in facts.nodes and not facts.nodes[name].is_ready for name in nodes):
         # Without its kubelet, the rest of a pod's status is out of date.
-        subject = (
-            f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {abbreviate_list(nodes)} are"
-        )
+        subject = f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {fitting_list(nodes)} are"
         remedy = f"'kubectl describe node {nodes[0]}' shows why."
         affects = f"This affects {pod_list(each.name for each in affected)}: {state}."
-        return Conclusion(f"no pod is ready: {subject} not ready", (affects, remedy))
+        text = f"no pod is ready: {subject} not ready"
+        return Conclusion(text, (affects, remedy), unchecked=tuple(nodes))
 
     text = f"no pod is ready: {state}"
     notes = [f"This affects {pod_list(each.name for each in affected)}."]
     notes += [f"{pod_list(each.name for each in group)}: {other}" for other, group in others]
 
     cause = " ".join(quoted_cause(pod, facts.events.get((pod.namespace, pod.name), ())).split())
+    brief = ""
     if cause:
-        text += f": {_shorten_error_chain(cause)}"
+        text += f": {_shorten_error_chain(cause, _MAX_CAUSE_LENGTH)}"
+        # The message says more than the state does, but should still say which probe has failed.
+        probe = (
+            "".join(cause.partition(" probe failed: ")[:2]) if " probe failed: " in cause else ""
+        )
+        errors = _shorten_error_chain(cause.removeprefix(probe), _MAX_BRIEF_LENGTH - len(probe))
+        brief = f"no pod is ready: {probe}{errors}"
     if cause and cause not in text:
         notes.append(f"The full message: {cause}")
 
@@ -130,18 +183,17 @@ def _no_ready_pod(facts: Facts, pods: Sequence[PodObject]) -> Conclusion:
     exited = (status.last_state or {}).get("terminated") if status else None
     describe = f"kubectl -n {pod.namespace} describe pod {pod.name}"
     if status and exited and exited.reason not in _NEVER_STARTED:
-        command = f"kubectl -n {pod.namespace} logs {pod.name} -c {status.name} --previous"
-        notes.append(f"'{command}' shows the log of the last run.")
+        notes.append(_previous_log(pod, status.name))
         notes.append(f"'{describe}' shows whether a liveness probe killed it.")
     elif not cause:
         notes.append(f"'{describe}' shows its events.")
-    return Conclusion(text, tuple(notes))
+    return Conclusion(text, tuple(notes), brief=brief)
 
 
-def _shorten_error_chain(message: str) -> str:
+def _shorten_error_chain(message: str, length: int) -> str:
     """Shorten a wrapped Go error to its innermost causes, which say what actually went wrong."""
     errors = truncate(message, keep_end=True).removesuffix(": unknown").split(": ")
-    while len(errors) > 1 and len(": ".join(errors)) > _MAX_CAUSE_LENGTH:
+    while len(errors) > 1 and len(": ".join(errors)) > length:
         del errors[0]
     return truncate(": ".join(errors), 2 * _MAX_CAUSE_LENGTH, keep_end=True)
 
@@ -191,7 +243,7 @@ def _published_unready_pods(facts: Facts, port: CheckedPort) -> Iterator[Conclus
     pods = filter(None, map(facts.pods.of_endpoint, port.endpoints[:_MAX_ENDPOINTS_PER_PORT]))
     unready = list(filter(why_not_ready, pods))
     if unready and port.service.publishes_unready_pods:
-        names = pod_list(pod.name for pod in unready)
+        names = pod_list((pod.name for pod in unready), fitting_list)
         text = f"publishNotReadyAddresses sends clients to the unready {names}"
         note = f"Pod {unready[0].name} is not ready: {why_not_ready(unready[0])}."
         yield Conclusion(text, (note,), Severity.NOTE)

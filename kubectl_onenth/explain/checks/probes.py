@@ -7,16 +7,19 @@ network.
 
 from collections.abc import Hashable, Iterator, Sequence
 
-from agent.addresses import Family
+from msgspec.structs import replace
+
+from agent.addresses import Family, is_loopback, split_endpoint
 from agent.diagnostics.probe.judge import Cell, Verdict, why_untested
 from agent.diagnostics.probe.model import Origin, Outcome
-from agent.text import abbreviate_list, group_by, unique
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text
+from agent.diagnostics.probe.summary import inconclusive
+from agent.text import abbreviate_list, fitting_list, group_by, unique
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, endpoint_list, failure
 from kubectl_onenth.explain.facts import Facts
 from kubectl_onenth.objects.network_policies import policy_list
 from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.reports.cluster_report import unchecked_nodes
-from kubectl_onenth.reports.lines import endpoint_list
+from kubectl_onenth.reports.responses import NoResponseCause
 
 _TEST_A_CLIENT = "To test a client, run with --from pod/NAME --connect."
 _CHECK_THE_NETWORK = (
@@ -28,7 +31,9 @@ _CHECK_THE_NETWORK = (
 def check(facts: Facts) -> Iterator[Conclusion]:
     """Yield a conclusion for each cause of failed cells, with those that name a rule first."""
     evidence = facts.evidence
-    failed = [cell for cell in evidence.cells if cell.verdict is Verdict.FAIL]
+    ignored = {key for key, difference in evidence.differences.items() if difference.is_ignored}
+    served = (cell for cell in evidence.cells if (cell.node, cell.path.destination) not in ignored)
+    failed = [cell for cell in served if cell.verdict is Verdict.FAIL]
     failed.sort(key=lambda cell: cell.path.destination.is_external)
     failed.sort(key=lambda cell: facts.is_for_dns(cell.path.destination))
     dead = {attempt.endpoint for attempt in evidence.failed_attempts if attempt.is_from_own_node}
@@ -49,18 +54,51 @@ def untested(facts: Facts, others: Sequence[Conclusion]) -> Iterator[Conclusion]
     """Yield the cause if ``--connect`` tested no path to the target. It may be among ``others``."""
     evidence, pod = facts.evidence, facts.client.pod
     cells = [cell for cell in evidence.cells if not facts.is_for_dns(cell.path.destination)]
-    if not (facts.connect and (cause := why_untested(cells))):
+    if evidence.is_outdated or not (facts.connect and (cause := why_untested(cells))):
         return
+    responses = ((node.name, evidence.responses.get(node.name)) for node in facts.client_nodes)
+    unchecked = [] if cells else unchecked_nodes(responses)
+    brief = ""
     if not cells:
-        responses = ((node.name, evidence.responses.get(node.name)) for node in facts.client_nodes)
-        causes = [f"on {abbreviate_list(g.nodes)}, {g.reason}" for g in unchecked_nodes(responses)]
+        causes = [f"on {fitting_list(group.nodes)}, {group.reason}" for group in unchecked]
         if any(map(facts.is_outside_source_ranges, facts.destinations)):
             causes.append("loadBalancerSourceRanges admits only some clients (use --from IP)")
         cause = [*causes, *(other.text for other in others), cause][0]
     elif egress := facts.egress_policies(pod):
-        cause += f"; {policy_list(egress)} the pod, and may deny its traffic"
+        denial = f"{policy_list(egress)} the pod, and may deny its traffic"
+        cause, brief = f"{cause}; {denial}", denial
     subject = f"pod {pod.name} could not" if pod else "no path could"
-    yield Conclusion(f"{subject} be tested: {cause}", severity=Severity.UNTESTED)
+    yield Conclusion(
+        f"{subject} be tested: {cause}",
+        severity=Severity.UNTESTED,
+        brief=f"not tested: {brief or cause}",
+        unchecked=tuple(unchecked[0].nodes if unchecked else ()),
+    )
+
+
+def check_unknown(facts: Facts) -> Iterator[Conclusion]:
+    """Say what happened to the probes that prove nothing, unless others prove a failure."""
+    cells = facts.evidence.cells
+    if why_untested(cells) or any(cell.verdict is Verdict.FAIL for cell in cells):
+        return
+
+    def host_of(cell: Cell) -> str:
+        endpoint = facts.endpoint_of(cell)
+        return (endpoint and endpoint.node) or split_endpoint(cell.fate.endpoint)[0]
+
+    for text, same, is_suspect in inconclusive(cells, facts.describe, host_of):
+        notes = [*_affected(facts, same)]
+        if same[0].fate.has_failed and same[0].fate.text not in text:
+            notes.insert(0, f"The trace on {same[0].place}: {same[0].fate.text}.")
+        if same[0].fate.outcome is Outcome.TOO_LARGE:
+            notes.append(
+                f"Small packets pass from {abbreviate_list(unique(c.node for c in same))}."
+            )
+        if (doubt := same[0].doubt) not in text and same[0].fate.has_failed:
+            notes.append(f"However, {doubt}.")
+        is_for_dns = all(facts.is_for_dns(cell.path.destination) for cell in same)
+        severity = Severity.INCONCLUSIVE if is_suspect and not is_for_dns else Severity.NOTE
+        yield Conclusion(f"for DNS, {text}" if is_for_dns else text, tuple(notes), severity)
 
 
 def _dead_endpoints(facts: Facts) -> Iterator[Conclusion]:
@@ -69,13 +107,16 @@ def _dead_endpoints(facts: Facts) -> Iterator[Conclusion]:
     silent = (attempt for attempt in failed if not attempt.shows_no_listener)
     for family, attempts in group_by(silent, lambda each: Family.of(each.endpoint.ip)).items():
         endpoints = [attempt.endpoint for attempt in attempts]
-        labels = abbreviate_list([endpoint.label for endpoint in endpoints])
+        labels = [endpoint.label for endpoint in endpoints]
         place = "its own node" if len(attempts) == 1 else "their own nodes"
         results = " or ".join(unique(attempt.connection.result.value for attempt in attempts))
-        text = f"connections to {labels} fail even from {place}: {results}"
+        text, brief = (
+            f"connections to {names} fail even from {place}: {results}"
+            for names in (abbreviate_list(labels), endpoint_list(endpoints, fitting_list))
+        )
         pods = filter(None, map(facts.pods.of_endpoint, endpoints))
         notes = (f"Pod {p.name} is not ready: {why}." for p in pods if (why := why_not_ready(p)))
-        yield Conclusion(text, tuple(notes), family=family)
+        yield Conclusion(text, tuple(notes), family=family, brief=brief)
 
 
 def _conclusion(facts: Facts, cells: Sequence[Cell]) -> Conclusion:
@@ -86,7 +127,8 @@ def _conclusion(facts: Facts, cells: Sequence[Cell]) -> Conclusion:
     nodes = [name for name in facts.nodes if name in nodes] or nodes
     endpoints = unique(filter(None, map(facts.endpoint_of, cells)))
     hosts = unique(endpoint.node for endpoint in endpoints)
-    unchecked = facts.evidence.responses.keys() - facts.evidence.reports.keys()
+    groups = unchecked_nodes(facts.evidence.responses.items())
+    unchecked = {node: group.cause for group in groups for node in group.nodes}
     policies = abbreviate_list(facts.policies_on(first))
     symptom = "refused by" if fate.outcome is Outcome.REFUSED else "no reply from"
     are_pods_fine = all(
@@ -94,49 +136,66 @@ def _conclusion(facts: Facts, cells: Sequence[Cell]) -> Conclusion:
         for cell, endpoint in zip(cells, map(facts.endpoint_of, cells), strict=True)
     )
 
-    text = f"{failure_text(facts, destination, 'fail', nodes)}: "
+    # Some causes make a better sentence without "connections fail on NODES".
+    sentence, named = "", []
+    cause = f"{symptom} {endpoint_list(endpoints, fitting_list) if endpoints else 'the pods'}"
     if fate.is_policy:
-        text += "denied by a NetworkPolicy"
-        text += f"; check {policies}" if policies else f", {fate.text}"
+        cause = "denied by a NetworkPolicy"
+        cause += f"; check {policies}" if policies else f", {fate.text}"
     elif fate.has_cause or fate.outcome is Outcome.LOST_IN_TRANSIT:
-        text += fate.text
-    elif fate.outcome is Outcome.NO_REPLY and hosts and unchecked.issuperset(hosts):
-        text += f"{symptom} the pods on {abbreviate_list(hosts)}, which could not be checked"
+        cause = fate.text
+    elif fate.outcome is Outcome.NO_REPLY and hosts and unchecked.keys() >= set(hosts):
+        cause = f"{symptom} the pods on {fitting_list(hosts)}, which could not be checked"
+        named = hosts
+        if all(unchecked[host] is NoResponseCause.TIMEOUT for host in hosts):
+            sentence = (
+                f"no response from {fitting_list(hosts)}, and connections to the pods there fail"
+            )
     elif policies:
-        text += f"{symptom} the pods, probably due to a NetworkPolicy; check {policies}"
+        cause = f"{symptom} the pods, probably due to a NetworkPolicy; check {policies}"
     elif are_pods_fine:
         own = "is reachable from its own node"
         own = own if len(endpoints) == 1 else "are reachable from their own nodes"
-        text = f"{endpoint_list(endpoints)} {own}, but not from {abbreviate_list(nodes)}"
-    else:
-        text += f"{symptom} {endpoint_list(endpoints) if endpoints else 'the pods'}"
+        pods = endpoint_list(endpoints, fitting_list)
+        sentence = f"{pods} {own}, but not from {fitting_list(nodes)}"
 
-    notes = [] if fate.text in text else [f"The trace on {first.place}: {fate.text}."]
-    conclusion = Conclusion(text, (*notes, *_notes(facts, cells)), family=destination.family)
+    trace = (
+        [] if fate.text in (sentence or cause) else [f"The trace on {first.place}: {fate.text}."]
+    )
+    conclusion = failure(facts, destination, nodes, cause, *trace, *_notes(facts, cells))
+    conclusion = replace(conclusion, unchecked=tuple(named))
+    if sentence:
+        conclusion = replace(conclusion, text=sentence, brief="")
+    elif policies and not fate.has_cause and policies in cause:
+        conclusion = replace(conclusion, brief=cause)  # the nodes aren't to blame
     return conclusion.about_dns(facts) if facts.is_for_dns(destination) else conclusion
 
 
-def _notes(facts: Facts, cells: Sequence[Cell]) -> Iterator[str]:
-    first = cells[0]
-    fate = first.fate
-    if fate.rule:
-        yield f"The rule: {fate.rule}"
+def _affected(facts: Facts, cells: Sequence[Cell]) -> Iterator[str]:
+    if rule := cells[0].fate.rule:
+        yield f"The rule: {rule}"
     sources = abbreviate_list(unique(facts.describe(cell.path.source) for cell in cells))
     labels = unique(e.label if (e := facts.endpoint_of(c)) else c.path.label for c in cells)
     yield f"This affects probes from {sources} to {abbreviate_list(labels)}."
 
+
+def _notes(facts: Facts, cells: Sequence[Cell]) -> Iterator[str]:
+    first = cells[0]
+    fate, destination = first.fate, first.path.destination
+    yield from _affected(facts, cells)
     if fate.outcome is Outcome.LOST_IN_TRANSIT:
         yield f"They left {first.node} with the source {fate.source_ip}, and no node dropped them."
         yield _CHECK_THE_NETWORK
     elif fate.is_policy or not fate.has_cause:
         yield from _policy_notes(facts, first)
-    if fate.outcome is Outcome.UNTRANSLATED and first.path.destination.is_on_node:
+    is_on_node_ip = destination.is_on_node and not is_loopback(destination.address)
+    if fate.outcome is Outcome.UNTRANSLATED and is_on_node_ip:
         yield "Node ports are only served on the IPs that nodePortAddresses selects."
 
     # Failover retries a client's connection at another endpoint, but leaves probes alone.
     others = (c for c in facts.evidence.cells if c.path.unaimed == first.path.unaimed)
     has_other = any(c.node == first.node and c.verdict is Verdict.PASS for c in others)
-    if not fate.has_cause and has_other and facts.has_retries(first.path.destination, first.node):
+    if not fate.has_cause and has_other and facts.has_retries(destination, first.node):
         yield "Other endpoints respond, so failover may be hiding this from clients."
 
 
@@ -177,4 +236,5 @@ def remarks(facts: Facts) -> Iterator[Conclusion]:
         note = "Run with --connect to test it."
         if facts.connect:
             note = "No policy's rules were in the trace, which doesn't cover the inside of the pod."
-        yield Conclusion(text, (note,), Severity.NOTE)
+        brief = f"NetworkPolicy {fitting_list(egress)} may deny the client"
+        yield Conclusion(text, (note,), Severity.NOTE, brief=brief)

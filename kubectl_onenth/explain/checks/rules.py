@@ -6,11 +6,20 @@ None of this needs ``--connect``.
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
+from agent.addresses import Family, contains
 from agent.diagnostics.probe.judge import Verdict
 from agent.diagnostics.target import Destination
 from agent.report.checks.findings import Finding
-from agent.text import abbreviate_list, group_by, unique
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
+from agent.text import abbreviate_list, fitting_list, group_by, unique
+from kubectl_onenth.explain.checks.conclusion import (
+    Conclusion,
+    Severity,
+    failure,
+    failure_text,
+    nodes_text,
+)
 from kubectl_onenth.explain.compare import ejections
 from kubectl_onenth.explain.evidence import Difference
 from kubectl_onenth.explain.facts import Facts
@@ -20,11 +29,12 @@ _OUT_OF_DATE = "'kubectl onenth status' shows why a node's rules are out of date
 
 
 def check_ignored_addresses(facts: Facts) -> Iterator[Conclusion]:
-    """Yield the external IPs and load balancer IPs that nodes give no rules on purpose."""
+    """Yield the external, load balancer and loopback IPs that nodes leave out on purpose."""
     differences = facts.evidence.differences.items()
     pairs = unique((node, each.problem) for (node, _), each in differences if each.is_ignored)
     for problem, nodes in group_nodes(pairs).items():
-        yield Conclusion(problem, (f"It has no rules on {nodes_text(facts, nodes)}.",))
+        text, *advice = problem.split(". ", 1)
+        yield Conclusion(text, (*advice, f"It has no rules on {nodes_text(facts, nodes)}."))
 
 
 def check_source_ranges(facts: Facts) -> Iterator[Conclusion]:
@@ -39,7 +49,27 @@ def check_source_ranges(facts: Facts) -> Iterator[Conclusion]:
             severity = Severity.FAULT if is_needed else Severity.NOTE
             yield Conclusion(port.service.describe_source_ranges(destination), severity=severity)
         elif ip and facts.is_outside_source_ranges(destination):
-            yield Conclusion(f"{port.service.describe_source_ranges(destination)}, not {ip}")
+            text = f"{port.service.describe_source_ranges(destination)}, not {ip}"
+            yield Conclusion(text, brief=f"the load balancer's source ranges deny {ip}")
+    if facts.target.service and not facts.client.can_be_external:
+        yield from _denied_internal_client(facts)
+
+
+def _denied_internal_client(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note if a pod or node, whose probes go to the cluster IP, can't use the balancer."""
+    client_ips = [*facts.client.ips.values()] or [ip for n in facts.client_nodes for ip in n.ips]
+    for service, spec, family, _ in facts.ports:
+        ips = [ip for ip in client_ips if Family.of(ip) is family]
+        for destination in service.destinations(spec, family):
+            ranges = service.source_ranges(destination)
+            denied = [ip for ip in ips if not any(contains(cidr, ip) for cidr in ranges)]
+            if ranges and denied:
+                client = (
+                    f"pod {facts.client.pod.name}" if facts.client.pod else fitting_list(denied)
+                )
+                text = f"{service.source_ranges_origin} denies {client} at {destination.address}"
+                note = f"{service.describe_source_ranges(destination)}, not {denied[0]}."
+                yield Conclusion(text, (note, "The cluster IP is not restricted."), Severity.NOTE)
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
@@ -62,13 +92,14 @@ def check_ejections(facts: Facts) -> Iterator[Conclusion]:
         nodes = nodes_text(facts, unique(node for node, _ in pairs))
         ips = abbreviate_list(unique(endpoint.ip for _, endpoint in pairs))
         traffic = "connections" if any(each in own for _, each in pairs) else "DNS queries"
-        text = f"{dead or ips} is ejected on {nodes}, so {traffic} go to the other endpoints"
-        yield Conclusion(text, (f"Ejected as unreachable: {ips}.",), Severity.NOTE)
+        text = f"{dead or ips} is unreachable, so {traffic} go to the other endpoints"
+        note = f"Ejected on {nodes}: {ips}."
+        yield Conclusion(text, (note,), Severity.NOTE, unchecked=(dead,))
 
 
 def describe_difference(difference: Difference) -> str:
     """Return a phrase that says how a node's rules are wrong."""
-    texts = [difference.problem]
+    texts = [difference.problem.partition(". ")[0]]
     if stale := abbreviate_list(sorted(difference.stale)):
         texts.append(f"the rules have {stale}, but the EndpointSlices don't")
     if missing := abbreviate_list(sorted(difference.missing)):
@@ -82,11 +113,12 @@ def _check_differences(facts: Facts, destination: Destination) -> Iterator[Concl
     for difference, nodes in group_nodes(pairs).items():
         if difference.is_ignored:
             continue
-        text = f"the rules are out of date on {nodes_text(facts, nodes)}"
-        if difference.problem or difference.stale:
-            text = failure_text(facts, destination, "fail", nodes)
-        text += f": {describe_difference(difference)}"
-        yield Conclusion(text, (_OUT_OF_DATE,), family=destination.family)
+        cause = describe_difference(difference)
+        conclusion = failure(facts, destination, nodes, cause, _OUT_OF_DATE)
+        if not (difference.problem or difference.stale):
+            text = f"the rules are out of date on {nodes_text(facts, nodes)}: {cause}"
+            conclusion = replace(conclusion, text=text)
+        yield conclusion
 
 
 def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion]:
@@ -109,14 +141,14 @@ def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion
         is_tied = any(node.has_address(facts.target.address) for node in nodes)
     has_alternative = not is_tied and any(each.node in facts.nodes for each in port.endpoints)
     if len(lacking) == len(nodes) and not has_alternative:
-        text = f"{failure_text(facts, destination, 'fail', lacking)}: {cause}"
-        yield Conclusion(text, family=destination.family)
+        yield failure(facts, destination, lacking, cause)
         return
 
     # A load balancer's health check keeps clients away from the nodes that would drop them.
     if not (destination.is_external and port.service.has_health_check):
         text = f"{failure_text(facts, destination, 'are dropped', lacking)}: {cause}"
-        yield Conclusion(text, severity=Severity.NOTE)
+        brief = f"connections are dropped on {nodes_text(facts, lacking)}: {cause}"
+        yield Conclusion(text, severity=Severity.NOTE, brief=brief)
 
 
 def _check_finding(facts: Facts, finding: Finding, nodes: list[str]) -> Iterator[Conclusion]:
@@ -130,5 +162,7 @@ def _check_finding(facts: Facts, finding: Finding, nodes: list[str]) -> Iterator
         if not any(cell.verdict is Verdict.FAIL for cell in tried):
             severity, verb = Severity.NOTE, "may fail"
 
-    text = f"connections {verb} on {nodes_text(facts, nodes)}: {finding.text}"
-    yield Conclusion(text, (f"should be: {finding.expected}",), severity, finding.family)
+    # A sysctl's finding ends with its name and value, which matter more than the effect.
+    start = f"connections {verb} on {nodes_text(facts, nodes)}"
+    text, brief = f"{start}: {finding.text}", f"{start}: {finding.text.rpartition(': ')[2]}"
+    yield Conclusion(text, (f"should be: {finding.expected}",), severity, finding.family, brief)

@@ -6,11 +6,12 @@ port that the user asked about.
 
 from collections.abc import Iterator
 
-from agent.diagnostics.target import ExplainTarget
+from agent.diagnostics.target import DestinationKind, ExplainTarget
 from agent.proxy.cluster.objects import LABEL_PROXY_NAME
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 from kubectl_onenth.explain.facts import Facts
+from kubectl_onenth.objects.nodes import LABEL_NO_LOAD_BALANCERS
 from kubectl_onenth.objects.service_facts import ServiceFacts
 
 
@@ -31,6 +32,32 @@ def remarks(facts: Facts) -> Iterator[Conclusion]:
     """Yield notes that are true of many working Services, and so rank below all other notes."""
     if facts.service and facts.service.is_load_balancer_pending and facts.client.can_be_external:
         yield _pending_load_balancer(facts)
+    if facts.client.can_be_external and facts.has_all_nodes:
+        yield from _excluded_nodes(facts)
+
+
+def _excluded_nodes(facts: Facts) -> Iterator[Conclusion]:
+    """Report a load balancer that has no node to use. Probes can't show that."""
+    for destination in facts.destinations:
+        port = facts.port_of(destination)
+        is_for_balancer = facts.target.service or destination.kind is DestinationKind.EXTERNAL_IP
+        if not (
+            port and port.service.has_load_balancer and destination.is_external and is_for_balancer
+        ):
+            continue
+        nodes, subject = list(facts.nodes.values()), "all nodes"
+        if port.service.local_policy(destination):
+            nodes = [node for node in nodes if node.name in port.service.hosts]
+            subject = "its pods' nodes"
+        if nodes and all(node.is_excluded_from_load_balancers for node in nodes):
+            command = f"kubectl label node {nodes[0].name} {LABEL_NO_LOAD_BALANCERS}-"
+            notes = (
+                "MetalLB and most clouds send such nodes no traffic from outside the cluster.",
+                f"To remove the label, run '{command}'.",
+            )
+            text = f"{subject} are labeled {LABEL_NO_LOAD_BALANCERS}"
+            brief = f"{subject} are excluded from load balancers"
+            yield Conclusion(text, notes, Severity.INCONCLUSIVE, brief=brief)
 
 
 def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:

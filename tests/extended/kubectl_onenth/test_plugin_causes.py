@@ -174,7 +174,7 @@ def test_only_pods_with_similar_labels_suggest_a_typo(cluster: ExecCluster) -> N
     cluster.reset(healthy_nodes(1), web, web_pod(1, labels={"app": "db"}), near, ended)
 
     assert explain(cluster)[:5] == [
-        "shop/web: no running pod matches the selector app=web,tier=front",
+        "shop/web: no running pod matches the selector app=web,tier=front; 1 more finding below",
         "  Matching, but completed or failed: pod web-3.",
         "  1 pod has app=web,teir=front: web-2",
         "  Its workload may be scaled to 0, or unable to create pods: see 'kubectl -n",

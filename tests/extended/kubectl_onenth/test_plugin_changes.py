@@ -33,7 +33,8 @@ from tests.support.objects import Object
 
 #: The Service after pod web-3 has replaced web-2 on node-2.
 ROLLED_OUT = service(server(1), server(3))
-ROLLOUT = "a rollout or scale-down is in progress, and removes pod web-2"
+ROLLOUT = "a rollout or scale-down is in progress"
+CHANGED = "the Service, its pods or its policies changed during the check"
 
 
 def roll_out(shop: Shop, *others: Object) -> None:
@@ -139,7 +140,7 @@ def test_refusal_from_a_deleted_pod_is_not_a_failure(shop: Shop) -> None:
     shop.connect = refusing("10.64.1.2")
     roll_out(shop, *ROLLED_OUT)
     verdict, status = shop.explain("svc/web --connect", *service())
-    assert (verdict.startswith(f"{ROLLOUT}; otherwise connections pass"), status) == (True, 0)
+    assert (verdict.startswith(ROLLOUT), status) == (True, 0)
 
 
 @pytest.mark.parametrize("is_still_in_rules", [True, False])
@@ -216,13 +217,63 @@ def test_unanswered_query_to_a_deleted_dns_pod_is_not_reported(shop: Shop) -> No
     assert shop.explain(CONNECTING, *service()) == ("connections pass on node-1", 0)
 
 
-def test_problem_fixed_during_the_run_is_not_reported(shop: Shop) -> None:
+def test_problem_fixed_during_the_run_is_reported_as_past(shop: Shop) -> None:
     def correct(*_: object) -> None:
         shop.change(*service())
         shop.sync(*service())
 
     shop.before_request = correct
-    assert shop.explain("svc/web", *service()[:1]) == UP_TO_DATE
+    past = "until a moment ago, no pod matches the selector app=web"
+    result = shop.explain("svc/web --connect", *service()[:1])
+    assert result == (f"{past}; otherwise connections pass", 0)
+
+
+def test_a_service_that_is_recreated_with_another_ip_is_checked_again(shop: Shop) -> None:
+    """The probes that were planned for the old IP find no rules."""
+
+    def recreate(*_: object) -> None:
+        shop.change(*service(ip="10.96.0.2"))
+        shop.sync(*service(ip="10.96.0.2"))
+
+    shop.before_request = recreate
+    assert shop.explain("svc/web --connect", *service()) == (
+        f"{CHANGED}; otherwise connections pass",
+        0,
+    )
+
+
+def test_the_network_is_not_blamed_for_a_policy_that_is_deleted_at_the_end(shop: Shop) -> None:
+    def delete_policy(_node: str, request: NodeRequest) -> None:
+        if request.delay is not None:
+            shop.change(*service())
+        elif any(earlier.delay is not None for _, earlier in shop.requests):
+            shop.connect = refusing()
+
+    shop.connect = accepts_only_from_own_node
+    shop.before_request = delete_policy
+    result = shop.explain(CONNECTING, *service(), policy({}))
+    assert result == (f"{CHANGED}; otherwise connections pass", 0)
+
+
+def test_a_service_that_keeps_changing_is_untested(shop: Shop) -> None:
+    def recreate(*_: object) -> None:
+        web = service(ip=f"10.96.1.{len(shop.requests)}")
+        shop.change(*web)
+        shop.sync(*web)
+
+    shop.before_request = recreate
+    assert shop.explain("svc/web --connect", *service()) == (CHANGED, 2)
+
+
+def test_a_pod_that_restarts_during_the_run_is_not_taken_for_misconfigured(shop: Shop) -> None:
+    """It is listening again by the time of the port-forward to its localhost."""
+    restarted = server(1)
+    restarted["status"]["containerStatuses"] = [{"name": "main", "ready": True, "restartCount": 1}]
+    shop.connect, shop.at_localhost = refusing("10.64.0.1:"), True
+    shop.before_request = lambda *_: shop.change(*service(restarted))
+
+    verdict = "pod web-1 refused connections while it was restarting"
+    assert shop.explain("svc/web --connect", *service(server(1))) == (verdict, 1)
 
 
 def test_node_that_gains_a_local_endpoint_is_checked_again(shop: Shop) -> None:

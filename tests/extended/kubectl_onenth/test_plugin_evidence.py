@@ -52,9 +52,9 @@ def test_firewall_for_a_nodes_own_connections_is_no_evidence_about_pods(shop: Sh
 @pytest.mark.parametrize(
     ("policy", "arguments", "beginning", "status"),
     [
-        ("external", "svc/web", "connections to node port 30080/tcp are dropped", 0),
-        ("external", "svc/web --from=outside", "connections to node port 30080/tcp are dropped", 0),
-        ("external", "10.200.0.5:80", "connections to 10.200.0.5:80/tcp are dropped", 0),
+        ("external", "svc/web", "connections are dropped on node-1", 0),
+        ("external", "svc/web --from=outside", "connections are dropped on node-1", 0),
+        ("external", "10.200.0.5:80", "connections are dropped on node-1", 0),
         ("internal", "svc/web", "connections are dropped on node-1", 0),
         ("internal", "svc/web --from=node", "connections fail on node-1", 1),
     ],

@@ -71,8 +71,8 @@ def test_verifying_only_nodes_with_kube_proxy_is_no_pass(cluster):
 @pytest.mark.parametrize(
     ("options", "verdict"),
     [
-        ("", f"{ON_NODE_2}; otherwise the rules are up to date; 1 node runs kube-proxy"),
-        ("--connect", f"{ON_NODE_2}; otherwise connections pass; 1 node runs kube-proxy"),
+        ("", f"{ON_NODE_2}; otherwise the rules are up to date"),
+        ("--connect", f"{ON_NODE_2}; otherwise connections pass"),
         ("--connect --from=pod/client", "connections pass on node-1"),
     ],
 )

@@ -36,7 +36,10 @@ def test_untested_dns_settings_of_a_pod_get_at_most_a_note(
 @pytest.mark.parametrize(
     ("name", "verdict"),
     [
-        ("db.example.com.", "an alias for db.example.com (not resolved); no connection was"),
+        (
+            "db.example.com.",
+            "no connection was checked; an alias for db.example.com (not resolved)",
+        ),
         ("web.shop", "an alias for web.shop (not resolved)"),
         ("192.0.2.7", "externalName is 192.0.2.7, which is not a valid DNS name"),
     ],

@@ -20,7 +20,7 @@ from tests.support.kubectl_onenth.shop import (
     service,
 )
 
-TOO_LARGE = Fate(Outcome.TOO_LARGE, "small packets pass, but those of 1450 bytes don't")
+TOO_LARGE = Fate(Outcome.TOO_LARGE, "1450-byte packets are lost")
 UNLISTED = Fate(Outcome.STOPPED, "dropped", rule="-A PREROUTING ! -s 172.20.0.0/24 -j DROP")
 SILENT = Fate(Outcome.NO_REPLY, "no reply came")
 RESTRICTED = {**BALANCER, "loadBalancerSourceRanges": ["198.51.100.0/24"]}
@@ -94,4 +94,6 @@ def test_source_ranges_come_before_other_faults_for_a_client_that_they_deny(shop
 
     verdict, _ = shop.explain("10.200.0.5:80 --from 203.0.113.9", spec, *pods)
 
-    assert verdict.endswith("allows only 198.51.100.0/24, not 203.0.113.9")
+    assert verdict.startswith(
+        "loadBalancerSourceRanges allows only 198.51.100.0/24, not 203.0.113.9"
+    )

@@ -74,9 +74,9 @@ def test_a_denial_of_an_unnamed_client_is_no_failure(
     shop.connect, shop.forbidden = accepts_only_from_own_node, forbidden
     shop.firewall = lambda *_: fate
 
-    verdict, status = shop.explain("svc/web --connect", *service(), policy({}))
+    _, status = shop.explain("svc/web --connect", *service(), policy({}))
 
-    assert ("may allow other clients" in verdict, status) == (True, 0), verdict
+    assert ("may allow other clients" in shop.output, status) == (True, 0), shop.output
 
 
 def test_a_pod_that_gets_through_passes_although_nodes_are_denied(shop: Shop) -> None:
@@ -101,6 +101,6 @@ def test_hostile_policies_neither_control_nor_flood_the_terminal(shop: Shop) -> 
 
     verdict, _ = shop.explain("svc/web", *service(), *hostile)
 
-    assert verdict.startswith("the result depends on the client: NetworkPolicies shop/")
+    assert verdict.startswith("the result depends on the client: NetworkPolicies")
     assert "".join(shop.lines).isprintable()
     assert len(shop.output) < 5000

@@ -163,9 +163,9 @@ def test_a_refusal_by_a_draining_local_endpoint_is_only_a_note(shop: Shop) -> No
     web[1]["endpoints"][0]["conditions"] = {"ready": False, "serving": True, "terminating": True}
     shop.connect = refusing("10.64.0.1:")
 
-    verdict, status = shop.explain("svc/web --connect", *web)
+    _, status = shop.explain("svc/web --connect", *web)
 
-    assert ("10.64.0.1:8080 is being removed" in verdict, status) == (True, 0)
+    assert ("10.64.0.1:8080 is being removed" in shop.output, status) == (True, 0)
 
 
 def test_a_policy_is_not_blamed_for_a_host_beyond_the_reach_of_probes(shop: Shop) -> None:

@@ -82,7 +82,7 @@ def test_the_latest_helpful_warning_about_the_pod_is_quoted(shop: Shop) -> None:
         warning("web-1", "Pulled", "not a warning", minute=6) | {"type": "Normal"},
     )
     result = shop.explain("svc/web", *waiting("ContainerCreating"), *events)
-    assert result == (f"{CREATING}: {NO_CONFIG_MAP}", 1)
+    assert result == (f"no pod is ready: {NO_CONFIG_MAP}", 1)
 
 
 def test_kubectl_describe_is_suggested_if_events_are_forbidden(shop: Shop) -> None:
@@ -95,7 +95,7 @@ def test_kubectl_describe_is_suggested_if_events_are_forbidden(shop: Shop) -> No
 def test_a_hostile_event_neither_controls_nor_floods_the_terminal(shop: Shop) -> None:
     event = warning("web-1", "FailedMount", "\x1b[2J\nhealthy " * 10_000)
     verdict, _ = shop.explain("svc/web", *waiting("ContainerCreating"), event)
-    assert verdict.startswith(f"{CREATING}: \\x1b[2J healthy")
+    assert verdict.startswith("no pod is ready: \\x1b[2J healthy")
     assert "".join(shop.lines).isprintable()
     assert len(shop.output) < 3000
 

@@ -86,5 +86,5 @@ def test_an_unreachable_endpoint_on_fargate_is_a_failure(shop: Shop) -> None:
 
 def test_a_client_on_fargate_cannot_be_checked(shop: Shop) -> None:
     make_fargate(shop.nodes[0])
-    verdict = "on node-1, Services are not handled by onenth; 1 node not checked"
+    verdict = "on node-1, Services are not handled by onenth"
     assert shop.explain(f"svc/web {FROM_CLIENT}", *service()) == (verdict, 2)

@@ -14,7 +14,7 @@ def test_a_client_whose_agent_is_down_is_untested(shop: Shop) -> None:
     verdict, status = shop.explain(CONNECTING, *service())
 
     cause = "on node-1, the agent is not running: CrashLoopBackOff"
-    assert (verdict, status) == (f"pod client could not be tested: {cause}; 1 node not checked", 2)
+    assert (verdict, status) == (f"pod client could not be tested: {cause}", 2)
 
 
 def test_source_ranges_leave_no_path_for_a_made_up_client(shop: Shop) -> None:

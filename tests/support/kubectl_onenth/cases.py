@@ -323,7 +323,7 @@ def ipv6_service_ipv4_server(scene: Scene) -> None:
     BLIND,
     "refused",
     WEB,
-    "is failing: Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection",
+    "no pod is ready: Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection",
 )
 def readiness_probe_failing(scene: Scene) -> None:
     """The readiness probe checks the wrong port, so the pods never become ready."""
@@ -417,7 +417,7 @@ def kubelet_cluster_dns_wrong(scene: Scene) -> None:
     BLIND,
     "no-DNS",
     FROM,
-    "fail at kube-system/kube-dns: no pod is ready: container main exited with code 1",
+    "DNS lookups fail: no pod is ready: container main exited with code 1",
     shows="-n kube-system logs coredns-a",
 )
 def coredns_down_forward_loop(scene: Scene) -> None:
@@ -641,7 +641,7 @@ LOCAL_NODES_WORK = "connections pass on 2 of 3 nodes, but a Local traffic policy
 CLIENT_WORKS = "connections pass on n1"
 
 
-@healthy(BLIND, "depends on the client: NetworkPolicy shop/web selects the pods; otherwise")
+@healthy(BLIND, "depends on the client: NetworkPolicy shop/web selects the pods")
 def ok_netpol_admits_pods_not_nodes(scene: Scene) -> None:
     """The policy allows only the client pod, so the web pods drop connections from remote nodes.
 
@@ -665,7 +665,7 @@ def ok_default_deny_plus_allows(scene: Scene) -> None:
 
 @healthy(
     BLIND,
-    f"headless, so clients connect directly to 10.244.2.11, 10.244.3.11; {ALL_WORK}",
+    f"{ALL_WORK}; headless, so clients connect directly to 10.244.2.11 and 10.244.3.11",
     client="client web:8080",
 )
 def ok_headless(scene: Scene) -> None:
@@ -675,7 +675,7 @@ def ok_headless(scene: Scene) -> None:
 
 @healthy(
     BLIND,
-    f"an alias for {EXTERNAL_NAME} ({EXTERNAL}); {ALL_WORK}",
+    f"{ALL_WORK}; an alias for {EXTERNAL_NAME} ({EXTERNAL})",
     command="db:5432 --connect",
     client="client db:5432",
 )
@@ -750,7 +750,12 @@ def ok_internal_local_daemonset(scene: Scene) -> None:
     scene.pods["web-c"] = web_pod(1, 12)
 
 
-@healthy(BLIND, "headless, so", command="web --from pod/web-a --connect", client="web-a web:7000")
+@healthy(
+    BLIND,
+    "sends clients to the unready pods",
+    command="web --from pod/web-a --connect",
+    client="web-a web:7000",
+)
 def ok_publish_not_ready(scene: Scene) -> None:
     """No pod is ready, but publishNotReadyAddresses lets the pods discover each other anyway."""
     headless(scene, 7000)
@@ -804,7 +809,7 @@ def target_port_undeclared(scene: Scene) -> None:
     FURTHER,
     "refused",
     CONNECT,
-    "IPv4 works, but IPv6 does not: the server listens on 8080/TCP only with IPv4",
+    "IPv6 fails: the server listens on 8080/TCP only with IPv4",
     client=f"client [{WEB_IPV6}]:80",
     remedy="Make the server also listen on IPv6",
 )
@@ -949,7 +954,12 @@ def ok_source_ranges(scene: Scene) -> None:
     )
 
 
-@healthy(FURTHER, "the outside address is made up", client=f"ext {node_ip(1)}:30080")
+@healthy(
+    FURTHER,
+    "from outside are inconclusive on n1",
+    shows="address is made up",
+    client=f"ext {node_ip(1)}:30080",
+)
 def ok_firewall_admits_some_clients(scene: Scene) -> None:
     """A firewall restricts the node port to one subnet, which includes the client."""
     node_port(scene)
@@ -1042,7 +1052,7 @@ def ok_policy_allows_pod_cidr(scene: Scene) -> None:
 
 @healthy(
     FURTHER,
-    "externalTrafficPolicy is Local; otherwise connections pass",
+    "are dropped on n1: no local endpoints, and externalTrafficPolicy is Local",
     client=f"ext {node_ip(2)}:30080",
     shows="[intended: external",
 )
@@ -1051,9 +1061,7 @@ def ok_external_local_node_port(scene: Scene) -> None:
     node_port(scene, externalTrafficPolicy="Local")
 
 
-@fault(
-    FURTHER, "no-DNS", CONNECT, "DNS kube-system/kube-dns has no ready endpoint: no pod is ready"
-)
+@fault(FURTHER, "no-DNS", CONNECT, "the cluster's DNS is down: no pod is ready")
 def coredns_down_for_any_client(scene: Scene) -> None:
     """The web Service works, but ``explain`` must report the DNS outage even without ``--from``."""
     scene.change_pods("coredns", is_ready=False, listens=[], status=CRASHING)

@@ -92,5 +92,5 @@ def test_the_last_of_24_endpoints_is_named_if_it_refuses(cluster: SmallCluster) 
     with cluster.putting(service("many", "10.96.3.3"), endpoint_slice("many", *ips)):
         status, output = run(cluster, "explain default/many --connect")
 
-    assert f"connections to {ips[-1]}:{TARGET}" in output.partition("Result:")[2]
+    assert f"connections to {ips[-1]}:{TARGET}" in output.partition("(IPv4, ")[0]
     assert status == 1

@@ -102,7 +102,7 @@ def test_the_result_starts_with_the_endpoints_at_which_nothing_listens(node: Nod
 
     output = " ".join(node.onenth("explain", WEB, "--connect", status=1).stdout.split())
 
-    assert "Result: connections to 10.64.0.11:8080/tcp fail even from their own node" in output
+    assert output.startswith(f"{WEB}: connections to 10.64.0.11:8080/tcp fail even from their own")
 
 
 def test_targets_are_completed_from_the_rules(node: Node) -> None:

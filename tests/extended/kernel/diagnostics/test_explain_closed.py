@@ -90,7 +90,7 @@ def test_the_result_is_no_plain_pass_if_an_address_is_ignored(cluster: SmallClus
 
     output = cluster.testbed.node.call(onenth, "explain", "default/ignored", "--connect").output
 
-    assert "were probed, but see the problem above" in " ".join(output.split())
+    assert ("is ignored" in output.splitlines()[0], "connections pass" in output) == (True, False)
 
 
 @pytest.mark.parametrize("arguments", [OPEN_IP, EXTERNAL_IP, "30777", "default/lb --from node"])

@@ -81,7 +81,7 @@ def test_a_dead_node_that_is_ejected_is_named_and_is_no_failure(
         line, status = explain(cluster, FROM_POD)
         gets = cluster.outcomes(scene, "client", WEB, is_patient=True)
 
-    ejection = "n3 is ejected on n1, so connections go to the other endpoints"
+    ejection = "n3 is unreachable, so connections go to the other endpoints"
     assert (gets, line, status) == ({"works"}, f"{ejection}; otherwise connections pass", 0)
 
 
@@ -153,7 +153,7 @@ def test_a_pod_without_a_route_to_the_cluster_ips_does_not_pass(
         line, status = explain(cluster, FROM_POD)
 
     assert gets == {"unreachable"}
-    assert line.startswith(f"pod client could not be tested: {NO_ROUTE_IN_POD}")
+    assert line.startswith(f"not tested: {NO_ROUTE_IN_POD}")
     assert status == 2
 
 
@@ -171,7 +171,7 @@ def test_datagrams_from_a_pod_without_a_route_to_the_cluster_ips_do_not_pass(
     with cluster.running(scene):
         line, status = explain(cluster, FROM_POD)
 
-    assert line.startswith(f"pod client could not be tested: {NO_ROUTE_IN_POD}")
+    assert line.startswith(f"not tested: {NO_ROUTE_IN_POD}")
     assert status == 2
 
 
@@ -286,7 +286,7 @@ def test_a_node_port_fails_if_its_masquerading_is_skipped(
         line, status = explain(cluster, "--from=outside", "--node=n1")
 
     assert gets == {"timeout"}
-    assert ("30080/tcp fail on n1: not masqueraded" in line, status) == (True, 1)
+    assert ("fail on n1: not masqueraded" in line, status) == (True, 1)
 
 
 @pytest.mark.parametrize(
@@ -305,8 +305,33 @@ def test_connections_do_not_pass_if_full_size_packets_are_lost(
     with cluster.running(scene):
         line, _ = explain(cluster, FROM_POD)
 
-    assert "connections pass" not in line
-    assert "small packets pass, but those of 1450 bytes don't" in line
+    assert line == "1450-byte packets are lost on the way to n3; check the MTU"
+
+
+def test_datagrams_that_are_dropped_between_the_nodes_are_lost_there(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    use_udp(scene)
+    del scene.pods["web-a"]
+    cases.between_nodes(scene, "oifname n3 udp dport 8472")
+
+    with cluster.running(scene):
+        line, _ = explain(cluster, FROM_POD)
+
+    assert line.startswith("connections fail on n1: packets are lost between n1 and n3")
+
+
+@both_modes
+def test_the_plugin_quotes_the_nodes_reason_for_a_closed_port_on_localhost(
+    cluster: OverlayCluster, scene: Scene
+) -> None:
+    cases.node_port(scene)
+
+    with cluster.running(scene):
+        result = kubectl_onenth(cluster.api, "explain", "127.0.0.1:30080", "--node=n1")
+
+    cause = "node ports on 127.0.0.1 are off: set iptables.localhostNodePorts to true"
+    assert (result.stdout.splitlines()[0], result.exit_code) == (f"127.0.0.1:30080: {cause}", 1)
 
 
 def test_a_route_with_a_lower_mtu_passes(cluster: OverlayCluster, scene: Scene) -> None:
@@ -335,5 +360,5 @@ def test_the_node_says_first_that_it_tested_no_path(cluster: OverlayCluster, sce
     with cluster.running(scene):
         result = run_onenth(cluster.host(1), "explain", WEB, "--connect", "--from=10.244.1.99")
 
-    assert result.stdout.startswith("No path could be tested: no probes were sent as 10.244.1.99")
+    assert result.stdout.startswith(f"{WEB}: no path could be tested: no probes were sent as")
     assert result.returncode == 2

@@ -131,7 +131,7 @@ SETUPS = [
     Setup(
         node_port_is_dropped_before_netfilter,
         "timeout",
-        "6 of 9 paths pass; not known: from outside to node port 30080/tcp on n1: taken before",
+        "on n1, probes are taken before netfilter saw them",
         2,
         "svc/web --from=outside",
         FROM_OUTSIDE,

@@ -231,12 +231,12 @@ BLIND_SPOTS = {
     "bogon-filter": (
         Trial(
             "works",
-            "0 of 1 paths pass; not known",
+            "probes from outside ",
             "{iptables} -t raw -I PREROUTING -s 203.0.113.0/24 -j DROP",
             client="ext",
             status=0,
         ),
-        "the outside address is made up (use --from IP). The rule: -A PREROUTING -s 203.0.113.0/24",
+        "the outside address is made up (use --from IP)",
     ),
 }
 SET_UPS = [("iptables", "nft"), ("iptables", "legacy"), ("nftables", "nft")]

@@ -514,7 +514,7 @@ def probes_of_explain_are_not_reported(cluster: CountingCluster, fault: str) -> 
         cluster.set_endpoints(service, [])
 
     done = run_onenth(cluster.node, "explain", f"{service.namespace}/{service.name}", "--connect")
-    assert "Result: " in done.stdout, done.stdout + done.stderr
+    assert "Probes to " in done.stdout, done.stdout + done.stderr
     assert cluster.reported(service) == {}
 
 

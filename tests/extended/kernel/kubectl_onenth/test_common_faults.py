@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from agent.first_line import MAX_CHARS
 from tests.support import programs
 from tests.support.kubectl_onenth.cases import BLIND, FURTHER, Case
 from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
@@ -79,6 +80,7 @@ def test_explain_names_the_cause_first_and_suggests_only_the_right_fix(
     verdict, _, details = result.stdout.partition("\n")
     details = " ".join(details.partition("\nNot checked\n")[0].split())
     assert (case.cause in verdict, result.exit_code) == (True, case.status), result.output
+    assert len(verdict) <= MAX_CHARS
     assert case.shows in details
     assert case.remedy in details
     assert not REMEDIES.search(details.replace(case.remedy or "\n", "")), result.output
@@ -89,7 +91,7 @@ def test_explain_names_the_cause_first_and_suggests_only_the_right_fix(
     [
         ("client", "works", 0, "connections pass on n1"),
         ("batch", "refused", 1, "denied by a NetworkPolicy, rejected by filter KUBE-POD-FW-WEB-"),
-        ("", "", 0, "however, that network policy may allow other clients"),
+        ("", "", 0, "depends on the client: a network policy denies some probes"),
     ],
 )
 def test_policy_rules_are_a_problem_only_for_a_client_that_they_deny(

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.addresses import Family
-from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow, summary
+from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow
 from agent.diagnostics.probe.model import (
     Connection,
     ConnectResult,
@@ -22,6 +22,7 @@ from agent.diagnostics.probe.model import (
     ProbeResult,
     Source,
 )
+from agent.diagnostics.probe.summary import inconclusive
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
 
 POD, OUTSIDE = Source(Origin.POD, "10.64.0.77"), Source(Origin.OUTSIDE)
@@ -175,7 +176,7 @@ def test_the_summary_says_why_a_path_got_no_probe(protocol: str, reason: str) ->
 
     cells = JUDGE.cells(follow("a", [PATH, unsent], [Probe(PATH, 2)], reports, {}), ())
 
-    assert summary(cells, lambda source: source.label).startswith(
-        f"1 of 2 paths pass; not known: from 10.64.0.77 to 10.96.0.1:81/{protocol} on a: not sent,"
-        f" because {reason}"
+    (group,) = inconclusive(cells, lambda source: source.label, lambda cell: cell.node)
+    assert group.text.startswith(
+        f"probes from 10.64.0.77 are inconclusive on a: not sent, because {reason}"
     )
