@@ -66,6 +66,8 @@ class PodNames:
         if not owners:
             return None
         newest = max(owners, key=_created)
+        if _has_finished_before(newest, began - _COUNTING_DELAY_SECONDS):
+            return None  # the IP went to a pod that has since been deleted
         earliest = ended if is_latest else began
         if len(owners) > 1:
             earliest -= _COUNTING_DELAY_SECONDS
@@ -79,3 +81,9 @@ def full_name(pod: PodObject) -> str:
 
 def _created(pod: PodObject) -> float:
     return parse_time(pod.metadata.creation_timestamp or "") or 0
+
+
+def _has_finished_before(pod: PodObject, time: float) -> bool:
+    states = (state for each in pod.container_statuses for state in (each.state or {}).values())
+    ends = [end for state in states if (end := parse_time(state.finished_at or ""))]
+    return pod.has_terminated and max(ends, default=time) < time

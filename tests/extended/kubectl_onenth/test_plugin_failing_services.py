@@ -145,6 +145,16 @@ def test_a_pod_is_named_only_if_it_had_the_ip_when_it_failed(cluster, clients, p
     assert f"\n  from {shown}\n" in kubectl_onenth(cluster, "status").stdout
 
 
+@pytest.mark.parametrize(("end", "shown"), [("12:01:00", "10.1.0.5"), ("12:04:45", "shop/job")])
+def test_a_finished_pod_is_named_only_if_it_still_ran_at_the_time(cluster, end, shown):
+    job = created("job", "12:00:00")
+    state = {"terminated": {"finishedAt": f"2026-01-31T{end}Z"}}
+    job["status"] |= {"phase": "Succeeded", "containerStatuses": [{"state": state}]}
+    cluster.reset([node("a", failing("shop/web", clients=("10.1.0.5",)))], job)
+
+    assert f"\n  from {shown}\n" in kubectl_onenth(cluster, "status").stdout
+
+
 def test_a_silent_endpoint_on_another_node_is_shown_as_its_pod(cluster):
     web = failing("shop/web", "unanswered", endpoints=("10.1.2.9",))
     cluster.reset([node("a", web)], pod("web-1", "b", "10.1.2.9"))
