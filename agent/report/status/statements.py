@@ -58,7 +58,7 @@ def status_line(status: Status) -> str:
         *failure_statements(not_ejected(status)),
         *unserved_statements(status.unserved),
     ]
-    return first_line(statements, all_clear=status.summary)
+    return first_line(statements, all_clear=status.summary or status.state.value)
 
 
 def unreachable_statements(nodes: Sequence[str], state: str = "unreachable") -> Iterator[Statement]:
