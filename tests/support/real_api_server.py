@@ -155,8 +155,9 @@ class RealApiServer:
         }
         config = single_context(cluster=cluster, user={"token": self._tokens[user]})
         path = self.directory / f"kubeconfig-{user}"
-        path.write_text(yaml.safe_dump(config), "utf-8")
-        return path
+        new = path.with_suffix(".new")  # a client may be reading the file
+        new.write_text(yaml.safe_dump(config), "utf-8")
+        return new.replace(path)
 
     def grant(self, user: User, role: str, namespace: str = "") -> None:
         """Bind a user to a ClusterRole in ``namespace``, or cluster-wide by default.

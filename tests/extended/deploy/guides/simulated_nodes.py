@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import subprocess
 import threading
 from collections.abc import Callable
 from typing import Self
@@ -43,6 +42,7 @@ class SimulatedNodes(contextlib.ExitStack):
         self.down: set[str] = set()
         self.with_rules: set[str] = set()
         self._stopped = threading.Event()
+        self._log = api.directory / "controller.log"
 
     def __enter__(self) -> Self:
         argv = [
@@ -52,8 +52,9 @@ class SimulatedNodes(contextlib.ExitStack):
             "--leader-elect=false",
             "--secure-port=0",
         ]
-        controller = self.enter_context(self.api.namespace.popen(argv, stderr=subprocess.DEVNULL))
-        self.callback(controller.kill)
+        with self._log.open("w") as log:
+            self._controller = self.enter_context(self.api.namespace.popen(argv, stderr=log))
+        self.callback(self._controller.kill)
         thread = threading.Thread(target=self._run)
         thread.start()
         self.callback(thread.join)
@@ -104,6 +105,7 @@ class SimulatedNodes(contextlib.ExitStack):
 
     def proxies(self) -> dict[str, str]:
         """Map each node that is up to its ready proxy, or to a description of what is wrong."""
+        assert self._controller.poll() is None, self._log.read_text("utf-8")
         pods = self.send("GET", PODS)["items"]
         result = {}
         for node in self.labels().keys() - self.down:
