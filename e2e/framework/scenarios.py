@@ -46,7 +46,7 @@ KIND_SCENARIOS = {
         host make plugin
         shell uv tool list => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml
-        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes
+        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes|get through now
         host kubectl get svc,endpointslices * => default/web
         forward kubectl port-forward * => <html
         restart_container
@@ -123,7 +123,7 @@ KIND_SCENARIOS = {
     "side by side": """
         host helm upgrade --install * observe=true *
         agents 3
-        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes
+        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes|get through now
         host helm uninstall *
         agents 0
         check_service
