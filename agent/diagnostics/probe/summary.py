@@ -14,10 +14,12 @@ class Inconclusive(NamedTuple):
 
     Attributes:
         text: What happened to the probes, as a phrase for the first line. It leaves out the doubt.
+        brief: A shorter phrase, if there is one.
         is_suspect: Whether they suggest an outage.
     """
 
     text: str
+    brief: str
     cells: list[Cell]
     is_suspect: bool
 
@@ -36,25 +38,30 @@ def inconclusive(
 
     groups = []
     for same in group_by(unknown, lambda cell: (cell.fate.text, cell.doubt)).values():
-        fate, is_suspect = same[0].fate, same[0] in suspects
+        first = same[0]
+        fate, is_suspect = first.fate, first in suspects
+        subject, places = _subject(same, describe), fitting_list(unique(c.place for c in same))
+        brief = ""
         if fate.outcome is Outcome.TOO_LARGE and is_suspect:
             hosts = fitting_list(unique(map(host_of, same)))
             text = f"{fate.text} on the way to {hosts}; check the MTU"
         elif fate == TAKEN:
-            text = f"on {fitting_list(unique(cell.place for cell in same))}, probes are {fate.text}"
+            text = f"{subject} on {places} are {fate.text}"
         elif fate.is_policy:
             text = "the result depends on the client: a network policy denies some probes"
         else:
-            clients = unique(describe(cell.path.source) for cell in same)
-            subject = f"probes from {clients[0]}" if len(clients) == 1 else "some probes"
-            if all(cell.path.destination.kind is DestinationKind.HEALTH_CHECK for cell in same):
-                subject = "health checks"
             verb = "fail" if is_suspect and fate.has_failed else "are inconclusive"
-            places = fitting_list(unique(cell.place for cell in same))
-            what = fate.text if fate.has_failed or fate.outcome is Outcome.UNSEEN else same[0].doubt
-            text = f"{subject} {verb} on {places}: {what}"
-        groups.append(Inconclusive(text, same, is_suspect))
+            what = fate.text if fate.has_failed or fate.outcome is Outcome.UNSEEN else first.doubt
+            text, brief = f"{subject} {verb} on {places}: {what}", f"{subject} {verb}: {what}"
+        groups.append(Inconclusive(text, brief, same, is_suspect))
     return groups
+
+
+def _subject(cells: Sequence[Cell], describe: Callable[[Source], str]) -> str:
+    if all(cell.path.destination.kind is DestinationKind.HEALTH_CHECK for cell in cells):
+        return "health checks"
+    client, *others = unique(describe(cell.path.source) for cell in cells)
+    return "some probes" if others else f"probes from {client}"
 
 
 def tally(cells: Sequence[Cell]) -> str:

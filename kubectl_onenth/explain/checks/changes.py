@@ -42,7 +42,7 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     fault = next((each for each in earlier if each.is_fault and each.text not in current), None)
 
     severity = Severity.UNTESTED if facts.evidence.is_outdated else Severity.NOTE
-    notes = ("Run the command again.",) if facts.evidence.is_outdated else ()
+    notes: tuple[str, ...] = ("Run the command again.",) if facts.evidence.is_outdated else ()
     if fault:
         text, brief = (
             f"until a moment ago, {each}" for each in (fault.text, fault.brief or fault.text)

@@ -86,7 +86,7 @@ def check_unknown(facts: Facts) -> Iterator[Conclusion]:
         endpoint = facts.endpoint_of(cell)
         return (endpoint and endpoint.node) or split_endpoint(cell.fate.endpoint)[0]
 
-    for text, same, is_suspect in inconclusive(cells, facts.describe, host_of):
+    for text, brief, same, is_suspect in inconclusive(cells, facts.describe, host_of):
         notes = [*_affected(facts, same)]
         if same[0].fate.has_failed and same[0].fate.text not in text:
             notes.insert(0, f"The trace on {same[0].place}: {same[0].fate.text}.")
@@ -98,7 +98,8 @@ def check_unknown(facts: Facts) -> Iterator[Conclusion]:
             notes.append(f"However, {doubt}.")
         is_for_dns = all(facts.is_for_dns(cell.path.destination) for cell in same)
         severity = Severity.INCONCLUSIVE if is_suspect and not is_for_dns else Severity.NOTE
-        yield Conclusion(f"for DNS, {text}" if is_for_dns else text, tuple(notes), severity)
+        scope = "for DNS, " if is_for_dns else ""
+        yield Conclusion(scope + text, tuple(notes), severity, brief=scope + (brief or text))
 
 
 def _dead_endpoints(facts: Facts) -> Iterator[Conclusion]:

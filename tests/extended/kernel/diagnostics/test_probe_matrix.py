@@ -131,7 +131,7 @@ SETUPS = [
     Setup(
         node_port_is_dropped_before_netfilter,
         "timeout",
-        "on n1, probes are taken before netfilter saw them",
+        "probes from outside on n1 are taken before netfilter saw them",
         2,
         "svc/web --from=outside",
         FROM_OUTSIDE,
