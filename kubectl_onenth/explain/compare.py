@@ -83,7 +83,7 @@ def _difference(
             rule.service.partition("/")[0] == port.service.namespace or not facts.target.service
         )
         owner = rule.service if is_visible else "a Service in another namespace"
-        return Difference(truncate(f"the rules send traffic for this address to {owner}"))
+        return Difference(truncate(f"the rules send this address to {owner}"))
 
     expected = port.service.expectation(destination, node)
     stale = (rule.endpoints.keys() - expected.endpoints) | (
