@@ -4,11 +4,11 @@ A *tally* is a set in which the rules count each destination's failed connection
 expire and come back, so their counters can start over between two readings.
 """
 
-import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from agent.addresses import PROTOCOL_NUMBERS
 from agent.failover.table.sets import SetKey
 from agent.text import group_by
 
@@ -36,10 +36,10 @@ class Patience(NamedTuple):
     requests: int
 
 
-TCP = Patience(socket.IPPROTO_TCP, readings=1, requests=1)
+TCP = Patience(PROTOCOL_NUMBERS["tcp"], readings=1, requests=1)
 #: A resolver can take seconds to hear from its upstream servers, and may drop some queries. One
 #: lookup sends up to four, for two address families and a retry.
-DNS = Patience(socket.IPPROTO_UDP, readings=2, requests=5)
+DNS = Patience(PROTOCOL_NUMBERS["udp"], readings=2, requests=5)
 
 
 class Count(NamedTuple):
