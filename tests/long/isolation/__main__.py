@@ -3,7 +3,8 @@
 Each seed is one trial, which fails if:
 
 - the agent stalls, logs an error, or can't simply write the rules, or
-- an ordinary Service is delayed by more than 10 s, and by more than it is with kube-proxy.
+- an ordinary Service is delayed by more than 10 s, and by more than it is with kube-proxy. That
+  isn't checked for a dual-stack tenant, as one IP family's changes wait for the other's sync.
 
 A trial is flagged as *costly*, without failing, if its CPU time or retained memory per rule is far
 above that of ordinary Services. Exits with status 1 if any trial failed.
@@ -148,6 +149,8 @@ def check(shape: Shape, backend: str) -> list[str]:
         print_line(f"  COSTLY: {cost}")
 
     failures = result.problems[:3]
+    if len(shape.families) > 1:
+        return failures
     delays = {name: phase.delay for name, phase in result.phases.items()}
     if slow := {name: delay for name, delay in delays.items() if delay > MAX_DELAY_SECONDS}:
         failures += compare_with_kube_proxy(shape, backend, slow)

@@ -2,7 +2,7 @@
 
 In each of these *phases*, the ordinary Service is changed a few times in a row, and until onenth
 has written the tenant's rules. Its *delay* is the longest time from such a change until a real
-connection follows it.
+connection follows it. It is IPv4, unless the tenant has only IPv6.
 """
 
 import contextlib
@@ -29,8 +29,8 @@ link set peer up
 route add 0.0.0.0/0 dev eth0
 route add ::/0 dev eth0
 """
-_ORDINARY_IP = "10.96.0.10"
-#: The first change waits for the tenant's IPv4 rules, and later ones for whatever follows them.
+_ORDINARY_IPS = ("10.96.0.10", "fd00:96::10")
+#: The first change waits for the tenant's rules, and later ones for whatever follows them.
 _CHANGES_PER_PHASE = 3
 _PAUSE_SECONDS = 0.5
 #: Log events which show that the agent couldn't simply write the rules. So does any error.
@@ -56,6 +56,9 @@ class Trial:
         self.proxy = proxy
         self._host = host
         self._tenant = tenant
+        self._is_ipv6 = all(
+            obj["spec"]["ipFamilies"] == ["IPv6"] for obj in tenant if obj["kind"] == "Service"
+        )
         self._ports = itertools.count(1000)
         self._earlier_problems: list[str] = []
 
@@ -114,8 +117,8 @@ class Trial:
         return json.loads(self.proxy.get("/statusz", 10249).body)["families"]
 
     def _is_writing(self) -> bool:
-        """Return whether onenth has yet to finish a sync in IPv6, which only the tenant uses."""
-        if isinstance(self.proxy, KubeProxy):
+        """Return whether onenth has yet to finish a sync in IPv6, if only the tenant uses it."""
+        if isinstance(self.proxy, KubeProxy) or self._is_ipv6:
             return False
         (ipv6,) = (family for family in self._families() if family["family"] == "IPv6")
         return ipv6["pendingSeconds"] is not None
@@ -162,13 +165,15 @@ class Trial:
         namespace = self._host.namespace
         number = next(self._ports)
         slice_port = {"name": "", "port": number, "protocol": "TCP"}
-        with namespace.call(socket.create_server, (HOST_IPS[0], number)):
+        cluster_ip, host_ip = _ORDINARY_IPS[self._is_ipv6], HOST_IPS[self._is_ipv6]
+        family = socket.AF_INET6 if self._is_ipv6 else socket.AF_INET
+        with namespace.call(lambda: socket.create_server((host_ip, number), family=family)):
             started = time.monotonic()
             self._host.api.put(
-                service("ordinary", _ORDINARY_IP, ports=[port(number, target=number)]),
-                endpoint_slice("ordinary", HOST_IPS[0], ports=[slice_port]),
+                service("ordinary", cluster_ip, ports=[port(number, target=number)]),
+                endpoint_slice("ordinary", host_ip, ports=[slice_port]),
             )
-            while not namespace.call(_connects, number):
+            while not namespace.call(_connects, family, (cluster_ip, number)):
                 assert self.proxy.running, self.proxy.recent_log()
                 if time.monotonic() - started > patience:
                     raise StalledError(f"no sync within {patience:.0f} s")
@@ -176,10 +181,10 @@ class Trial:
             return time.monotonic() - started
 
 
-def _connects(number: int) -> bool:
-    with socket.socket() as client:
+def _connects(family: socket.AddressFamily, address: tuple[str, int]) -> bool:
+    with socket.socket(family) as client:
         client.settimeout(0.1)
-        return client.connect_ex((_ORDINARY_IP, number)) == 0
+        return client.connect_ex(address) == 0
 
 
 @contextlib.contextmanager

@@ -40,7 +40,7 @@ _MIN_BRANCH_CHARS = 3500
 #: For each rule, iptables-nft searches a list of all the chains in its input. A port has several
 #: chains, so thousands of ports in one transaction would hold up all other Services.
 #: A sticky endpoint counts as a port, because the kernel searches all ``xt_recent`` lists for each
-#: of its rules, while it holds the lock that the other IP family needs too.
+#: of its rules, while it holds a lock that other programs need too.
 _MAX_STEP_PORTS = 1000
 
 
