@@ -85,9 +85,9 @@ class FullAudit:
         started = time.monotonic()
         result.rules = yield from _audit_and_repair(
             lambda: self._audit_rules(family),
-            lambda drift: family.repair(drift, time.monotonic() - started),
+            lambda drift: family.request_repair(drift, time.monotonic() - started),
             is_written=lambda: family.can_check,
-            is_failing=lambda: family.scheduler.failures > 1,
+            is_failing=lambda: family.progress.failures > 1,
         )
 
         if table := self.failover.table(family.name):
@@ -95,7 +95,7 @@ class FullAudit:
                 lambda: iter([table.find_drift()]),
                 lambda _: table.invalidate("table changed"),
                 is_written=lambda: table.is_complete,
-                is_failing=lambda: table.failures > 0 or not family.is_synced,
+                is_failing=lambda: table.failures > 0 or not family.progress.is_synced,
             )
 
         try:

@@ -22,6 +22,7 @@ from agent.proxy.cluster.event_recorder import EventRecorder
 from agent.proxy.config.settings import Config, metrics_name_services
 from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
+from agent.proxy.sync.progress import Progress
 from agent.report.checks.rules_check import find_service_rules
 from agent.report.health.agent_health import HealthState, probe_routes
 from agent.report.health.node_ports import HealthCheckServer
@@ -59,14 +60,19 @@ class Reporting:
     """The components from ``agent.report``, wired to each other and to their HTTP servers."""
 
     def __init__(
-        self, node: PreparedNode, store: Store, client: Client | None, watchdog: Watchdog
+        self,
+        node: PreparedNode,
+        store: Store,
+        progress: Progress,
+        client: Client | None,
+        watchdog: Watchdog,
     ) -> None:
         self._node = node
         self._store = store
         self._config = config = node.config
         self.metrics = self._make_metrics()
         self.watches = WatchMetrics(self.metrics)
-        self.health = self._make_health(watchdog)
+        self.health = self._make_health(progress, watchdog)
         self._recorder = EventRecorder(client, node.settings.name)
         self.reporter = Reporter(
             metrics=self.metrics,
@@ -145,12 +151,12 @@ class Reporting:
         metrics.health_check_ports_failing.read_from(lambda: len(self.health_ports.failed))
         return metrics
 
-    def _make_health(self, watchdog: Watchdog) -> HealthState:
+    def _make_health(self, progress: Progress, watchdog: Watchdog) -> HealthState:
         config, families = self._config, self._node.families
         modes = installed_rules(SubprocessRunner())
         health = HealthState(
             health_timeout(config),
-            families,
+            progress,
             find_rules=functools.partial(find_service_rules, modes, families),
             watches_node=not config.manifests,
             unavailable={} if config.ip_families else self._node.capabilities.missing,

@@ -23,7 +23,7 @@ from agent.linux import conntrack
 from agent.linux.conntrack import ConntrackEntry
 from agent.linux.worker import Worker, retry_seconds
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
-from agent.proxy.sync.events import DestinationsChanged, Gap, SyncEvent
+from agent.proxy.sync.events import DestinationsChanged, RulesMissing, SyncEvent
 
 #: Called after each scan with the IP family, its duration in seconds and the entries deleted.
 Measure = Callable[[Family, float, int], None]
@@ -46,8 +46,8 @@ class Cleaner(Worker):
     """Scans the conntrack table of the network namespace in which its thread was started."""
 
     cpu_share = 0.5
-    #: The gaps in the rules that call for a scan, even if no Service has changed.
-    _gaps = frozenset({Gap.KNOWN, Gap.REPAIRED})
+    #: When missing rules call for a scan, even if no Service has changed.
+    _scans_after = frozenset({RulesMissing.UNTIL_NOW, RulesMissing.UNTIL_REPAIR})
 
     def __init__(self, name: str, measure: Measure) -> None:
         super().__init__(name, _FAILURE_EVENT)
@@ -62,7 +62,7 @@ class Cleaner(Worker):
         if not isinstance(event, DestinationsChanged):
             return
         changes = list(filter(self._is_relevant, event.changes))
-        if changes or event.gap in self._gaps:
+        if changes or event.rules_missing in self._scans_after:
             with self._lock:
                 self._pending[event.family].append(event._replace(changes=changes))
                 self._retries = 0
@@ -165,7 +165,7 @@ class PeriodicCleaner(Cleaner):
     Its reply may be on the way, so it gets a few seconds to arrive.
     """
 
-    _gaps = frozenset({Gap.SUSPECTED})
+    _scans_after = frozenset({RulesMissing.POSSIBLY})
 
     def __init__(self, measure: Measure) -> None:
         super().__init__("conntrack-periodic", measure)

@@ -24,7 +24,7 @@ from agent.proxy.conntrack.cleaner import (
 )
 from agent.proxy.state.destinations import DestinationChange, Destinations, PortEndpoints
 from agent.proxy.state.model import FailoverLevel, ServicePort
-from agent.proxy.sync.events import DestinationsChanged, Gap
+from agent.proxy.sync.events import DestinationsChanged, RulesMissing
 
 _DNS_PORT = 53
 
@@ -37,8 +37,8 @@ class UdpCleaner(Cleaner):
     cluster IP is stale. A flow to any other address, or in another conntrack zone, may have been
     translated by another program, so it is only stale if it leads to an endpoint that a Service has
     just had at that address. That includes a node port on an IP that has stopped serving node
-    ports. But all translated flows to an abandoned address are stale, because the old rules don't
-    name the pods that were draining.
+    ports. But all translated flows to a deleted Service's address are stale, because the old rules
+    don't name the pods that were draining.
 
     A flow to a load balancer IP is also stale if the Service's source ranges deny its client. After
     a repair, so is an unanswered flow that has missed its masquerading, because it began while
@@ -62,7 +62,7 @@ class UdpCleaner(Cleaner):
     ) -> Iterator[Sequence[ConntrackEntry]]:
         changes = [change for event in events for change in event.changes]
         former = _FormerAddresses(changes, events)
-        gap = max(event.gap for event in events)
+        rules_missing = max(event.rules_missing for event in events)
         firewall = _Firewall(family, current.node.ip)
 
         def is_stale(entry: ConntrackEntry) -> bool:
@@ -73,7 +73,7 @@ class UdpCleaner(Cleaner):
                 return is_translated and (
                     (current.owner_of(ip) is not None and conntrack.is_in_default_zone(entry))
                     or former.had_endpoint(entry)
-                    or former.is_abandoned(entry, current)
+                    or former.is_to_deleted_address(entry, current)
                     or _uses_node_port_on_closed_ip(entry, current)
                 )
 
@@ -82,7 +82,9 @@ class UdpCleaner(Cleaner):
                 destination = current.at("udp", ("", port)) or destination
             if destination.serves(entry.endpoint):
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
-                is_stuck = gap is Gap.REPAIRED and _lacks_snat(entry, destination)
+                is_stuck = rules_missing is RulesMissing.UNTIL_REPAIR and _lacks_snat(
+                    entry, destination
+                )
                 return is_ejected or is_stuck or firewall.denies(entry, destination.port)
             if is_translated:
                 return conntrack.is_in_default_zone(entry) or former.had_endpoint(entry)
@@ -93,7 +95,7 @@ class UdpCleaner(Cleaner):
         if not (current.services() or former):
             return
         # After a failure, the changes may be incomplete.
-        if self.is_failing(family.value) or gap >= Gap.KNOWN:
+        if self.is_failing(family.value) or rules_missing >= RulesMissing.UNTIL_NOW:
             flows = conntrack.connections(family, "udp")
         else:
             flows = self._affected_flows(family, changes)
@@ -129,24 +131,24 @@ class _FormerAddresses:
     def __init__(
         self, changes: Sequence[DestinationChange], events: Sequence[DestinationsChanged]
     ) -> None:
-        self._abandoned = {address for event in events for address in event.abandoned}
+        self._deleted = {address for event in events for address in event.deleted_udp}
         self._ports: dict[SocketAddress, list[PortEndpoints]] = defaultdict(list)
         for port in with_protocol((port for change in changes for port in change.before), "udp"):
             for address in port.port.socket_addresses:
                 self._ports[address].append(port)
 
     def __bool__(self) -> bool:
-        return bool(self._abandoned or self._ports)
+        return bool(self._deleted or self._ports)
 
     def had_endpoint(self, entry: ConntrackEntry) -> bool:
         ip, number = entry.destination
         ports = (self._ports.get(("udp", address, number), ()) for address in (ip, ""))
         return any(port.serves(entry.endpoint) for port in itertools.chain(*ports))
 
-    def is_abandoned(self, entry: ConntrackEntry, current: Destinations) -> bool:
+    def is_to_deleted_address(self, entry: ConntrackEntry, current: Destinations) -> bool:
         ip, number = entry.destination
         addresses = (ip, "") if ip in current.node_ips or is_loopback(ip) else (ip,)
-        return any(("udp", address, number) in self._abandoned for address in addresses)
+        return any(("udp", address, number) in self._deleted for address in addresses)
 
 
 class _SourceRanges:

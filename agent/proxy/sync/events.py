@@ -41,6 +41,12 @@ class ObjectChecked(NamedTuple):
     problems: Sequence[Problem]
 
 
+class FirstListed(NamedTuple):
+    """The initial list of a kind that the first sync waits for has arrived."""
+
+    kind: Kind
+
+
 class ListChecked(NamedTuple):
     """All objects of a kind were listed and validated.
 
@@ -81,7 +87,6 @@ class SyncRequested(NamedTuple):
     """An IP family has changes waiting to be synced. Also sent at the start of every sync."""
 
     family: Family
-    has_services: bool
 
 
 class Synced(NamedTuple):
@@ -171,29 +176,29 @@ class DestinationsChanging(NamedTuple):
     changes: Sequence[DestinationChange]
 
 
-class Gap(enum.IntEnum):
+class RulesMissing(enum.IntEnum):
     """Whether rules may have been missing for a time, which lets new flows bypass DNAT."""
 
-    NONE = enum.auto()
+    NO = enum.auto()
     #: Another program may have removed the rules and put them back, which leaves no drift.
-    SUSPECTED = enum.auto()
+    POSSIBLY = enum.auto()
     #: Rules may have been missing until this sync. Also used when a node port IP is added or goes
     #: away, since any flow may then be stale.
-    KNOWN = enum.auto()
-    #: Like ``KNOWN``, and this sync has reverted another program's change.
-    REPAIRED = enum.auto()
+    UNTIL_NOW = enum.auto()
+    #: Like ``UNTIL_NOW``, and this sync has reverted another program's change.
+    UNTIL_REPAIR = enum.auto()
 
 
 class DestinationsChanged(NamedTuple):
-    """A sync has applied ``changes``, or there may have been a ``gap`` in the rules."""
+    """A sync has applied ``changes``, or rules may have been missing."""
 
     family: Family
     destinations: Destinations
     changes: Sequence[DestinationChange]
-    gap: Gap = Gap.NONE
-    #: The UDP addresses that no Service has, and whose old rules have just been removed. If there
-    #: are any, the gap is at least ``KNOWN``.
-    abandoned: frozenset[SocketAddress] = frozenset()
+    rules_missing: RulesMissing = RulesMissing.NO
+    #: The UDP addresses of deleted Services whose old rules have just been removed. If there are
+    #: any, ``rules_missing`` is at least ``UNTIL_NOW``.
+    deleted_udp: frozenset[SocketAddress] = frozenset()
 
 
 class NodesProbed(NamedTuple):
@@ -276,6 +281,7 @@ SyncEvent = (
     | ConditionChecked
     | ObjectsChanged
     | ObjectChecked
+    | FirstListed
     | ListChecked
     | OversizedChanged
     | NodeChanged

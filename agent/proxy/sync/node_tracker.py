@@ -76,7 +76,7 @@ class NodeTracker:
 
     def _refresh(self, family: FamilyLoop) -> StoreChange:
         facts = self.facts(family.name)
-        family.destinations.host_ips = frozenset(interface_ips(family.name, facts))
+        family.served.destinations.host_ips = frozenset(interface_ips(family.name, facts))
         info = self._info or NodeInfo()
         cidrs = self.store.service_cidrs
         config = node_config(
@@ -88,7 +88,7 @@ class NodeTracker:
         # The store needs these IPs to detect conflicts: one Service's external IP and port can be
         # the same as a node IP and another Service's node port.
         change = self.store.set_node_ips(family.name, node_port_ips(config, facts))
-        family.set_node_port_ips(open_node_port_ips(config, facts))
+        family.served.set_node_port_ips(open_node_port_ips(config, facts))
         if change.families:
             self.report(events.ObjectsChanged(Kind.SERVICE, change.families))
 
@@ -99,5 +99,5 @@ class NodeTracker:
         if is_changed or family.name not in self._interface_ips:
             self.report(events.NodeConfigChanged(config))
 
-        self._interface_ips[family.name] = family.destinations.host_ips
+        self._interface_ips[family.name] = family.served.destinations.host_ips
         return change

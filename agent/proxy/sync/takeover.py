@@ -9,10 +9,12 @@ them alone, because the other proxy would only recreate them.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
+from agent.addresses import Family
 from agent.errors import KernelError, LeftoverError, ParseError
+from agent.proxy.sync import events
 
 #: How many recent audits ``ConflictDetector`` considers.
 _AUDIT_WINDOW = 10
@@ -105,31 +107,50 @@ class LeftoverList:
 
 
 class Takeover:
-    """Removes the leftovers found at startup, and notices any that appear later."""
+    """Removes one IP family's leftovers, and reports a conflict with a proxy that still runs."""
 
-    def __init__(self, leftovers: LeftoverList) -> None:
-        #: Leftovers that have appeared since the last removal, a sign of another running proxy.
-        self.returned: frozenset[str] = frozenset()
+    def __init__(self, family: Family, leftovers: LeftoverList, report: events.ReportEvent) -> None:
+        self._family = family
         self._leftovers = leftovers
+        self._report = report
+        self._conflict = ConflictDetector()
+        #: Leftovers that have appeared since the last removal, a sign of another running proxy.
+        self._returned: frozenset[str] = frozenset()
         #: The leftovers that survived the last removal, or None before the first attempt.
         self._remaining: frozenset[str] | None = None
 
-    @property
-    def started(self) -> bool:
-        """Whether ``run`` has made a first pass, even if some leftovers could not be removed."""
-        return self._remaining is not None
+    def after_sync(self, removed: Collection[str]) -> None:
+        """Report what a sync has itself ``removed``, and make the first attempt at the rest."""
+        if removed:
+            self._report(events.LeftoversRemoved(self._family, removed))
+        if self._remaining is None:
+            self.remove_leftovers()
 
-    def run(self) -> frozenset[str]:
-        """Remove the remaining leftovers, and return the names of those removed.
+    def remove_leftovers(self) -> bool:
+        """Remove the leftovers, unless new ones have appeared. Return whether any were removed."""
+        try:
+            removed = self._remove()
+        except LeftoverError as error:
+            self._report(events.TakeoverFailed(self._family, error))
+            return False
+        self._report(events.LeftoversRemoved(self._family, removed))
+        return bool(removed)
 
-        If new ones have appeared since the last removal, set ``returned`` and remove nothing.
+    def record_drift(self) -> None:
+        """Count drift as a sign of a conflict."""
+        self._conflict.record_drift()
 
-        Raises:
-            LeftoverError: Leftovers could not be listed or removed. Try again later.
-        """
+    def check_conflict_ended(self) -> bool:
+        """Report any change in the conflict, and return whether it ended. Call once per audit."""
+        if not self._conflict.update(returned=bool(self._returned)):
+            return False
+        self._report(events.ConflictChanged(self._family, self._conflict.ongoing, self._returned))
+        return not self._conflict.ongoing
+
+    def _remove(self) -> frozenset[str]:
         present = self._leftovers.find()
-        self.returned = frozenset() if self._remaining is None else present - self._remaining
-        if self.returned:
+        self._returned = frozenset() if self._remaining is None else present - self._remaining
+        if self._returned:
             return frozenset()
         try:
             if present:
@@ -147,7 +168,7 @@ class ConflictDetector:
     writes may be wrong.
 
     All drift between two periodic audits counts once. Otherwise a single firewall reload, which
-    changes the rules in several steps, could look like a conflict.
+    changes the rules several times, could look like a conflict.
     """
 
     def __init__(self) -> None:

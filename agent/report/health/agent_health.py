@@ -15,9 +15,7 @@ connectivity beyond this node.
 """
 
 import math
-import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -25,11 +23,11 @@ from aiohttp import web
 from prometheus_client import Counter
 
 from agent.addresses import Family
-from agent.proxy.cluster.objects import REQUIRED_KINDS
 from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.state.node import NodeInfo
 from agent.proxy.sync import events
 from agent.proxy.sync.events import SyncEvent
+from agent.proxy.sync.progress import FamilyProgress, Progress
 from agent.report.http.responses import JSON, Handler
 from agent.report.metrics.catalog import Metrics
 from agent.report.status.document import rfc3339
@@ -42,70 +40,42 @@ class HealthResponse(NamedTuple):
     body: dict[str, Any]
 
 
-@dataclass
-class FamilyHealth:
-    """The sync progress of one IP family, from which its health is derived."""
-
-    updated_at: float  # Unix time of the last successful sync, or of startup
-    requested_at: float  # Unix time of the last sync request, or of startup
-    pending_since: float | None = None  # monotonic time of the oldest unsynced change, if any
-    is_synced: bool = False  # at least one sync has succeeded
-    is_contested: bool = False  # another proxy writes rules on this node
-    has_services: bool = True
-    is_failing: bool = False  # the last sync failed
-    has_drift: bool = False  # another program has changed the rules since the last successful sync
-    has_quarantined: bool = False  # the kernel rejected the rules of at least one Service
-
-    @property
-    def is_ignored(self) -> bool:
-        """Whether health checks skip this family: its syncs fail, but it has no Services."""
-        return self.is_failing and not self.has_services
-
-
 class HealthState:
-    """The state behind the health endpoints, derived from the main loop's events.
+    """The state behind the health endpoints, derived from how syncs are going.
 
     Only ``observe`` and ``step`` change it, on the main thread. Any thread may read it.
 
     Args:
         timeout: ``/healthz`` fails once a change has been pending for this many seconds.
-        families: The IP families that the agent serves.
+        progress: How syncs are going. It is only read.
         find_rules: Returns whether the kernel has Service rules, or None if it can't be read.
         watches_node: Whether objects come from the API server rather than from manifest files. If
             so, a missing Node object is treated as a deleted node and fails ``/healthz``.
         unavailable: Maps each IP family that doesn't work on this node to the reason.
         api_failure: Returns the ongoing failure to get updates from the API server, or None.
         is_hung: Returns whether the main loop has stopped making progress.
-        monotonic: The clock for timeouts.
-        wall: The clock for the timestamps in responses.
     """
 
     def __init__(
         self,
         timeout: float,
-        families: Iterable[Family],
+        progress: Progress,
         *,
         find_rules: Callable[[], bool | None] = lambda: None,
         watches_node: bool = True,
         unavailable: Mapping[Family, str] | None = None,
         api_failure: Callable[[], ApiFailure | None] = lambda: None,
         is_hung: Callable[[], bool] = lambda: False,
-        monotonic: Callable[[], float] = time.monotonic,
-        wall: Callable[[], float] = time.time,
     ) -> None:
+        self.progress = progress
         self.watches_node = watches_node
         self.unavailable = unavailable or {}
         self.api_failure = api_failure
-        self.monotonic = monotonic
-        self.wall = wall
-        started = wall()
-        self.families = {
-            family: FamilyHealth(updated_at=started, requested_at=started)
-            for family in sorted(families, key=lambda key: key.value)
-        }
+        self.monotonic = progress.monotonic
+        self.wall = progress.wall
         # The Node's primary IP family ("IPv4" or "IPv6") if the agent can't serve it, or else "".
         self.unserved = ""
-        self._unlisted = set(REQUIRED_KINDS)  # the kinds whose initial list hasn't arrived
+        self._contested: set[Family] = set()  # where another proxy writes rules too
         self._is_node_eligible = True  # the Node exists and is not about to be deleted
         self._found_rules = False  # the kernel had Service rules when we last knew
         self._find_rules = find_rules
@@ -116,20 +86,17 @@ class HealthState:
     def observe(self, event: SyncEvent) -> None:
         """Apply an event, or ignore it if it has no effect on health."""
         match event:
-            case events.ListChecked(kind):
-                self._unlisted.discard(kind)
             case events.NodeChanged(info):
                 self._node_changed(info)
-            case events.SyncRequested():
-                self._sync_requested(event)
-            case events.Synced():
-                self._synced(event)
-            case events.Audited(family, differences) if differences:
-                self.families[family].has_drift = True
-            case events.SyncFailed(family):
-                self.families[family].is_failing = True
-            case events.ConflictChanged(family, ongoing):
-                self.families[family].is_contested = ongoing
+            case events.Synced(syncer=syncer) if not self._found_rules:
+                self._find_rules_at = -math.inf
+                # Don't let the agent turn ready while other Services' health checks still fail.
+                if syncer.quarantine.entries:
+                    self._look_for_rules()
+            case events.ConflictChanged(family, ongoing=True):
+                self._contested.add(family)
+            case events.ConflictChanged(family):
+                self._contested.discard(family)
 
     def step(self) -> None:
         """Look for Service rules in the kernel, twice per timeout, unless syncs prove they exist.
@@ -139,9 +106,12 @@ class HealthState:
         if self._is_fully_synced:
             self._found_rules = True
         elif self.monotonic() >= self._find_rules_at:
-            if (found := self._find_rules()) is not None:
-                self._found_rules = found
-            self._find_rules_at = self.monotonic() + self._timeout / 2
+            self._look_for_rules()
+
+    def _look_for_rules(self) -> None:
+        if (found := self._find_rules()) is not None:
+            self._found_rules = found
+        self._find_rules_at = self.monotonic() + self._timeout / 2
 
     def _node_changed(self, info: NodeInfo | None) -> None:
         if info is None:
@@ -159,31 +129,12 @@ class HealthState:
         primary = Family.of(info.ips[0]) if info.ips else None
         return primary if primary in self.unavailable else None
 
-    def _sync_requested(self, event: events.SyncRequested) -> None:
-        health = self.families[event.family]
-        health.has_services = event.has_services
-        health.requested_at = self.wall()
-        if health.pending_since is None:  # the timeout runs from the oldest unsynced change
-            health.pending_since = self.monotonic()
-
-    def _synced(self, event: events.Synced) -> None:
-        health = self.families[event.family]
-        health.has_quarantined = bool(event.syncer.quarantine.entries)
-        if not self._found_rules:
-            self._find_rules_at = -math.inf
-            if health.has_quarantined:
-                self.step()  # or the agent would be ready while other Services' health checks fail
-        health.updated_at = self.wall()
-        health.is_synced = True
-        health.is_failing = health.has_drift = False
-        health.pending_since = None
-
     @property
     def _is_fully_synced(self) -> bool:
         """Whether the last sync of each IP family that matters succeeded for every Service."""
         families = self._relevant_families().values()
         return bool(families) and all(
-            one.is_synced and not one.is_failing and not one.has_quarantined for one in families
+            one.is_synced and not one.failures and not one.has_quarantined for one in families
         )
 
     @property
@@ -201,9 +152,9 @@ class HealthState:
         limit = self.monotonic() - self._timeout
         return {
             family
-            for family, health in self._relevant_families().items()
-            if ((since := health.pending_since) is not None and since <= limit)
-            or (health.has_drift and health.is_failing)
+            for family, progress in self._relevant_families().items()
+            if ((since := progress.pending_since) is not None and since <= limit)
+            or (progress.has_drift and progress.failures)
         }
 
     def last_queued(self, family: Family) -> float:
@@ -212,14 +163,19 @@ class HealthState:
         Alerts subtract the time of the last sync from this. The difference has to grow even if the
         main loop is too stuck to record new requests, but not if no traffic is affected.
         """
-        health = self.families[family]
-        if health.is_ignored:
-            return health.updated_at
-        is_waiting = health.pending_since is not None or not self.has_rules or self._is_hung()
-        return self.wall() if is_waiting else health.requested_at
+        progress = self._relevant_families().get(family)
+        if progress is None:
+            return self.progress.families[family].synced_at
+        is_waiting = progress.pending_since is not None or not self.has_rules or self._is_hung()
+        return self.wall() if is_waiting else progress.requested_at
 
-    def _relevant_families(self) -> dict[Family, FamilyHealth]:
-        return {family: health for family, health in self.families.items() if not health.is_ignored}
+    def _relevant_families(self) -> dict[Family, FamilyProgress]:
+        """Return all IP families but those that fail to sync and have no Services."""
+        return {
+            family: progress
+            for family, progress in self.progress.families.items()
+            if progress.has_services or not progress.failures
+        }
 
     def healthz(self) -> HealthResponse:
         """Return the ``/healthz`` response: whether this node should receive traffic."""
@@ -243,12 +199,14 @@ class HealthState:
         The agent is never ready if it can't serve the Node's primary IP family.
         """
         synced = {
-            family.value: health.is_synced for family, health in self._relevant_families().items()
+            family.value: progress.is_synced
+            for family, progress in self._relevant_families().items()
         }
         if self.unserved:
             synced[self.unserved] = False
-        ready = not self._unlisted and all(synced.values())
-        body = {"ready": ready, "listsComplete": not self._unlisted, "synced": synced}
+        is_listed = not self.progress.unlisted
+        ready = is_listed and all(synced.values())
+        body = {"ready": ready, "listsComplete": is_listed, "synced": synced}
         return HealthResponse(200 if ready else 503, body)
 
     def _build_response(
@@ -259,15 +217,15 @@ class HealthState:
         now = self.wall()
         is_ok = healthy and is_eligible
         # As in kube-proxy, a 200 response reports the current time as lastUpdated.
-        updated = now if is_ok else max(health.updated_at for health in self.families.values())
+        updated = now if is_ok else max(one.synced_at for one in self.progress.families.values())
 
         families = {}
-        for family, health in self.families.items():
+        for family, progress in self.progress.families.items():
             status = {
-                "lastUpdated": rfc3339(health.updated_at, "microseconds"),
+                "lastUpdated": rfc3339(progress.synced_at, "microseconds"),
                 "healthy": family not in overdue,
             }
-            if health.is_contested:
+            if family in self._contested:
                 status["conflict"] = True
             families[family.value] = status
         body = {

@@ -1,7 +1,7 @@
 """Pass the agent's internal events to the reporter for each subject, and assemble the status.
 
 The reporters turn the events of ``agent.proxy.sync.events`` into logs, metrics, conditions and
-Kubernetes Events. The *status* is the summary of the agent's state that is served on ``/statusz``.
+Kubernetes Events. The agent's status is served on ``/statusz``.
 """
 
 import functools
@@ -48,7 +48,7 @@ class Reporter:
     """Reports the agent's events. ``observe`` and ``status`` may be called from any thread.
 
     Attributes:
-        health: Read for the status. It observes events itself, before or after the reporter.
+        health: Read for the status, as is its record of how syncs are going.
         create_event: Posts a Kubernetes Event, for problems that need an operator's attention.
         facts: Details to display in the status, such as versions and settings.
         mode: The proxy mode, ``iptables`` or ``nftables``.
@@ -73,7 +73,8 @@ class Reporter:
         self._lock = threading.Lock()
         self._started = self.health.wall()
         self._journal = Journal(self.health.wall)
-        self._statuses = {family: FamilyStatus(family.value) for family in self.health.families}
+        self._progress = self.health.progress.families
+        self._statuses = {family: FamilyStatus(family.value) for family in self._progress}
         self._conditions = ConditionTracker(self._journal.record, self.create_event)
         self._service_events = ServiceEvents(self.store, self.create_event)
         outputs = Outputs(
@@ -187,11 +188,12 @@ class Reporter:
             )
 
     def _family_status(self, family: Family) -> FamilyStatus:
-        since = self.health.families[family].pending_since
+        since = self._progress[family].pending_since
         quarantined = self._conditions.cases(ProxyCondition.SERVICES_QUARANTINED, family)
         takeover = self._conditions.cases(ProxyCondition.TAKEOVER_FAILING, family)
         return msgspec.structs.replace(
             self._statuses[family],
+            failures=self._progress[family].failures,
             pending_seconds=None if since is None else round(self.health.monotonic() - since, 1),
             takeover_error="".join(str(case["error"]) for case in takeover.values()),
             quarantined=tuple(

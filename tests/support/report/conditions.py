@@ -4,7 +4,7 @@ import re
 
 from agent.addresses import Family
 from agent.proxy.cluster.source import ApiFailure
-from agent.proxy.sync.events import ConditionChecked, SyncRequested
+from agent.proxy.sync.events import ConditionChecked
 from agent.report.condition_tracker import ConditionTracker
 from agent.report.conditions import ProxyCondition
 
@@ -23,7 +23,7 @@ def provoke(harness, condition):
             is_denied=False, seconds=9, error="some error"
         )
     elif condition is ProxyCondition.CHANGES_OVERDUE:
-        harness.publish(SyncRequested(Family.V4, has_services=True))
+        harness.progress.families[Family.V4].requested(has_services=True)
         harness.now += 3600
     else:
         # An unused IP family hides its other conditions.

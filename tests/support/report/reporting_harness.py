@@ -33,12 +33,7 @@ class ReportingHarness(ControllerHarness):
         self.reporter = Reporter(
             metrics=self._metrics,
             health=HealthState(
-                60.0,
-                Family,
-                find_rules=lambda: self.has_rules,
-                watches_node=False,
-                monotonic=lambda: self.now,
-                wall=lambda: 1_700_000_000 + self.now,
+                60.0, self.progress, find_rules=lambda: self.has_rules, watches_node=False
             ),
             create_event=self.record,
             facts=FACTS,

@@ -9,7 +9,7 @@ from agent.addresses import Family
 from agent.failover.table.reader import fast_open_connections
 from agent.linux import conntrack
 from agent.proxy.conntrack.cleaner import UnansweredCleaner
-from agent.proxy.sync.events import Gap
+from agent.proxy.sync.events import RulesMissing
 from tests.support.destinations import IndexedStore
 from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
@@ -42,7 +42,7 @@ def test_connection_established_during_the_cleanup_survives(
             monkeypatch.setattr(conntrack, "connections", list_then_complete_handshakes)
             cleaner = UnansweredCleaner(lambda *_: None, fast_open_connections)
             event = IndexedStore().put(successor.ip, ip=service.address()[0])
-            cleaner.observe(event._replace(gap=Gap.KNOWN))
+            cleaner.observe(event._replace(rules_missing=RulesMissing.UNTIL_NOW))
             cluster.node.call(cleaner.step)
             clients.expect(clients.sockets, ask=True)
             assert clients.wait() == {draining.ip: 3}

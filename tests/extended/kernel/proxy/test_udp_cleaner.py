@@ -13,7 +13,7 @@ from agent.linux import conntrack
 from agent.proxy.conntrack.cleaner import PeriodicCleaner, UntranslatedCleaner
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import Gap
+from agent.proxy.sync.events import RulesMissing
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
 from tests.support.netns.running import add_flows, flows
@@ -154,7 +154,7 @@ def test_a_port_that_changes_to_tcp_loses_its_flows(node: Node) -> None:
 
 
 def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: Node) -> None:
-    first_sync = node.services.put(A, protocol="TCP")._replace(gap=Gap.KNOWN)
+    first_sync = node.services.put(A, protocol="TCP")._replace(rules_missing=RulesMissing.UNTIL_NOW)
     node.cleaner.observe(first_sync)
 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
@@ -170,7 +170,11 @@ def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: 
 )
 def test_flows_to_a_node_port_are_kept_only_on_ips_that_serve_it(node, ip, node_ips, is_kept):
     node.services.destinations.node_ips = frozenset(node_ips)
-    node.cleaner.observe(node.services.put(A, protocol="UDP", **EXPOSED)._replace(gap=Gap.KNOWN))
+    node.cleaner.observe(
+        node.services.put(A, protocol="UDP", **EXPOSED)._replace(
+            rules_missing=RulesMissing.UNTIL_NOW
+        )
+    )
 
     assert node.keeps(((ip, 30080), (A, 8080))) is is_kept
 
@@ -294,7 +298,7 @@ def test_a_server_on_the_node_keeps_its_flow_unless_there_are_endpoints(node, en
     """Another program's commit may have been a flush, during which that server answered."""
     node.cleaner = PeriodicCleaner(lambda *_: None)
     event = node.services.put(*endpoints, protocol="UDP", **EXPOSED)
-    node.cleaner.observe(event._replace(gap=Gap.SUSPECTED))
+    node.cleaner.observe(event._replace(rules_missing=RulesMissing.POSSIBLY))
 
     assert node.keeps((NODE_PORT, NODE_PORT)) is is_kept
 
@@ -302,7 +306,7 @@ def test_a_server_on_the_node_keeps_its_flow_unless_there_are_endpoints(node, en
 def suspect_a_flush(node, *endpoints):
     node.cleaner = PeriodicCleaner(lambda *_: None)
     event = node.services.put(*endpoints, protocol="UDP", **EXPOSED)
-    node.cleaner.observe(event._replace(gap=Gap.SUSPECTED))
+    node.cleaner.observe(event._replace(rules_missing=RulesMissing.POSSIBLY))
 
 
 @pytest.mark.parametrize("endpoints", [[], [A]])

@@ -11,7 +11,7 @@ from agent.linux.conntrack import ConntrackEntry
 from agent.proxy.conntrack.udp_cleaner import UdpCleaner
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.model import FailoverLevel
-from agent.proxy.sync.events import DestinationsChanged, Gap
+from agent.proxy.sync.events import DestinationsChanged, RulesMissing
 from tests.support.clock import Clock
 from tests.support.decoded import endpoint_slice, key, service
 from tests.support.fakes.iptables_node import IptablesNode
@@ -45,10 +45,10 @@ class Harness:
         self._node.store.delete_service(key())
         self.sync()
 
-    def sync(self, gap: Gap = Gap.NONE) -> None:
+    def sync(self, rules_missing: RulesMissing = RulesMissing.NO) -> None:
         pending = self._destinations.pending(self._node.store, self._node.syncer.node)
         changes = self._destinations.apply(pending)
-        event = DestinationsChanged(Family.V4, self._destinations, changes, gap)
+        event = DestinationsChanged(Family.V4, self._destinations, changes, rules_missing)
         self.cleaner.observe(event)
 
     def _connections(self, *_: object) -> Iterator[ConntrackEntry]:
@@ -69,7 +69,7 @@ def test_failed_scans_lose_no_former_endpoint_for_ten_minutes(
     harness = Harness(monkeypatch)
     harness.is_readable = False
     harness.cleaner.step()
-    harness.sync(Gap.KNOWN)
+    harness.sync(RulesMissing.UNTIL_NOW)
     harness.clock.now += seconds
     harness.cleaner.step()
     harness.is_readable = True

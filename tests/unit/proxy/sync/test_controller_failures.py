@@ -17,8 +17,8 @@ from agent.proxy.sync.events import (
     Audited,
     AuditFailed,
     DestinationsChanged,
-    Gap,
     HealthPortsChanged,
+    RulesMissing,
     Synced,
     SyncFailed,
 )
@@ -288,9 +288,9 @@ def test_new_node_address_causes_a_conntrack_cleanup() -> None:
     harness.facts = KernelFacts(addresses=(*harness.facts.addresses, "192.0.2.77/24"))
     harness.later(30)
     harness.later(30)
-    ((family, _, _, gap, _),) = harness.notes.of(DestinationsChanged)
+    ((family, _, _, rules_missing, _),) = harness.notes.of(DestinationsChanged)
 
-    assert (family, gap) == (V4, Gap.KNOWN)
+    assert (family, rules_missing) == (V4, RulesMissing.UNTIL_NOW)
     assert harness.restores() == restores
 
 

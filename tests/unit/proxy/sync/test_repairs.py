@@ -2,7 +2,13 @@
 
 import pytest
 
-from agent.proxy.sync.events import Audited, ConflictChanged, DestinationsChanged, Gap, Synced
+from agent.proxy.sync.events import (
+    Audited,
+    ConflictChanged,
+    DestinationsChanged,
+    RulesMissing,
+    Synced,
+)
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness, upsert
 
@@ -74,7 +80,9 @@ def test_a_repair_requests_cleanup_of_flows_that_bypassed_dnat() -> None:
     harness.notes.events.clear()
     seconds_until_repair(harness)
 
-    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [Gap.REPAIRED]
+    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [
+        RulesMissing.UNTIL_REPAIR
+    ]
 
 
 def flush_prerouting(harness: ControllerHarness) -> None:
@@ -88,7 +96,9 @@ def test_a_partial_repair_requests_cleanup_of_flows_too() -> None:
     harness.later(0.5)
 
     assert [synced[1].full for synced in harness.notes.of(Synced)] == [False]
-    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [Gap.REPAIRED]
+    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [
+        RulesMissing.UNTIL_REPAIR
+    ]
 
 
 def test_a_failed_check_is_retried_instead_of_causing_a_sync() -> None:

@@ -11,6 +11,7 @@ import math
 
 import pytest
 
+from agent.proxy.sync.progress import FamilyProgress
 from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
 from tests.support.clock import Clock
 
@@ -23,6 +24,7 @@ class ManualScheduler:
         self.cpu_clock = Clock(0.0)
         periods = SyncPeriods(min_period, **settings)
         self.scheduler = SyncScheduler(periods, self.clock, self.cpu_clock)
+        self.progress = FamilyProgress(self.clock, self.clock)
 
     def interval_after(self, *, seconds: float, cpu_seconds: float) -> float:
         """Simulate a sync of this duration and CPU time, and advance the clock to the next sync.
@@ -46,13 +48,16 @@ class ManualScheduler:
     def sync(self) -> None:
         self.scheduler.started()
         self.scheduler.succeeded()
+        self.progress.succeeded(has_quarantined=False)
 
     def fail(self, cost: float = 0.0, *, has_services: bool = True) -> float:
         """Simulate a failed sync, and return the delay until the retry in seconds."""
         self.scheduler.started()
         self.clock.now += cost
         self.cpu_clock.now += cost
-        return self.scheduler.failed(has_services=has_services)
+        self.progress.requested(has_services=has_services)
+        self.progress.failed()
+        return self.scheduler.failed(self.progress)
 
 
 def test_idle_scheduler_plans_only_an_audit() -> None:
@@ -216,7 +221,7 @@ def repair_delays(manual: ManualScheduler, repairs: int, *, cost: float, full: b
         manual.scheduler.started()
         manual.clock.now += cost
         manual.cpu_clock.now += cost
-        manual.scheduler.succeeded()
+        manual.scheduler.succeeded(is_repair=True)
     return delays
 
 

@@ -7,6 +7,7 @@ import pytest
 from agent.addresses import Family
 from agent.errors import ReadError
 from agent.proxy.installed_rules import InstalledRules
+from agent.proxy.sync.progress import Progress
 from agent.report.checks.rules_check import find_service_rules
 from agent.report.health.agent_health import HealthState
 from tests.support.decoded import endpoint_slice
@@ -25,7 +26,9 @@ def test_the_kernel_decides_once_a_sync_fails(
     mode = mock.create_autospec(InstalledRules, instance=True)
     mode.has_services.side_effect = [reading]
     families = [Family.V4]
-    health = HealthState(60.0, families, find_rules=lambda: find_service_rules([mode], families))
+    health = HealthState(
+        60.0, Progress(families), find_rules=lambda: find_service_rules([mode], families)
+    )
     finish_sync(health, Family.V4)
     health.step()
 

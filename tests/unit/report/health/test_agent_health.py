@@ -12,6 +12,7 @@ from agent.addresses import Family
 from agent.proxy.cluster.source import ApiFailure
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
+from agent.proxy.sync.progress import Progress
 from agent.report.health.agent_health import HealthState
 from tests.support.clock import Clock
 from tests.support.decoded import node
@@ -26,13 +27,8 @@ def health_state(clock: Clock) -> HealthState:
 
     The rules of an earlier agent are in place.
     """
-    state = HealthState(
-        TIMEOUT,
-        [V6, V4],
-        find_rules=lambda: True,
-        monotonic=clock,
-        wall=lambda: clock.now - 1000 + 1777636800,
-    )
+    progress = Progress([V6, V4], clock, wall=lambda: clock.now - 1000 + 1777636800)
+    state = HealthState(TIMEOUT, progress, find_rules=lambda: True)
     state.step()
     return state
 
@@ -113,7 +109,7 @@ def test_an_ineligible_node_fails_healthz_but_not_livez(*, eligible: bool) -> No
 @pytest.mark.parametrize("is_denied", [True, False])
 def test_losing_the_api_server_does_not_fail_healthz(*, is_denied: bool) -> None:
     failure = ApiFailure(is_denied=is_denied, seconds=3600.0, error="failed")
-    state = HealthState(TIMEOUT, [V4], api_failure=lambda: failure)
+    state = HealthState(TIMEOUT, Progress([V4]), api_failure=lambda: failure)
     finish_sync(state, V4)
 
     assert state.healthz().code == 200
@@ -202,7 +198,7 @@ def test_healthz_stays_healthy_during_concurrent_updates() -> None:
 def test_rules_go_stale_while_the_main_loop_hangs_outside_a_sync() -> None:
     """Changes may be waiting in the event queue. A failing family without Services is exempt."""
     clock = Clock(1000.0)
-    state = HealthState(TIMEOUT, [V4, V6], is_hung=lambda: True, wall=clock)
+    state = HealthState(TIMEOUT, Progress([V4, V6], wall=clock), is_hung=lambda: True)
     finish_sync(state, V4)
     clock.now += 100
     fail_sync(state, V6, has_services=False)

@@ -19,6 +19,7 @@ from agent.addresses import Family
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
+from agent.proxy.sync.progress import Progress
 from agent.report.health.agent_health import HealthState, probe_routes
 from agent.report.health.node_ports import HealthCheckServer
 from agent.report.http.http_server import HttpServer
@@ -49,11 +50,9 @@ class Agent:
         self.has_old_rules = False
         self.state = HealthState(
             TIMEOUT,
-            [V4, V6],
+            Progress([V4, V6], lambda: self.now, lambda: self.wall_time),
             find_rules=lambda: self.has_old_rules,
             is_hung=lambda: self.is_hung,
-            monotonic=lambda: self.now,
-            wall=lambda: self.wall_time,
         )
         self.ports = HealthCheckServer(lambda: self.state.healthy, lambda _port, _reason: None)
         self.server = HttpServer(

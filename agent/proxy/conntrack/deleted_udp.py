@@ -13,7 +13,7 @@ from agent.errors import KernelError
 from agent.proxy.installed_rules import InstalledRules
 
 
-def find_abandoned(
+def find_deleted_udp(
     modes: Iterable[InstalledRules], family: Family, wanted: AbstractSet[SocketAddress]
 ) -> frozenset[SocketAddress]:
     """Return the UDP addresses that have rules in any mode, but aren't ``wanted``.
