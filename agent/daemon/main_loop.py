@@ -61,7 +61,8 @@ class MainLoop:
                 if changed := self._file_watch.changed_settings():
                     log.warning("configuration changed, exiting for restart", keys=changed)
                     return 1
-                self._step()
+                with self._components.ruleset.reusing_reading():
+                    self._step()
         except BindError as error:
             log.error("cannot bind address, exiting", error=str(error))  # noqa: TRY400  a traceback wouldn't help
             return 1

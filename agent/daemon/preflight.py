@@ -59,7 +59,6 @@ def prepare(config: Config, is_stopping: Callable[[], bool]) -> PreparedNode:
     capabilities = probe(mode, is_stopping)
     families = select_families(config, capabilities.missing)
     facts_reader = write_kernel_settings(config, mode, capabilities.missing)
-    mode_differences.warn_of_new_invalid_rule(families)
     mode_differences.prepare_to_leave_ipvs_mode()
     return PreparedNode(config, settings, mode, capabilities, families, facts_reader)
 

@@ -1,7 +1,7 @@
 """The cheap questions that polls ask of nftables, including the tables of iptables-nft."""
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from agent.addresses import Family
 from agent.errors import KernelError
@@ -20,12 +20,27 @@ class RulesetPoller:
 
     def __init__(self) -> None:
         self._own_commits = 0
+        self._reuses_reading = False
+        self._reading: int | None = None  # the latest ``total``, while it may be reused
         # Closing a socket waits for any running commit, and for the kernel to clean up after it.
         self._socket = PersistentSocket()
 
     def close(self) -> None:
         """Close the netlink socket. Any further use reopens it."""
         self._socket.close()
+
+    @contextlib.contextmanager
+    def reusing_reading(self) -> Iterator[None]:
+        """Within this block, let ``by_others`` use the latest ``total`` instead of asking again.
+
+        The main loop wraps each step in this, so that all of its polls cost one request. A commit
+        that happens in the meantime shows in the next step, or after one of our own.
+        """
+        self._reuses_reading, self._reading = True, None
+        try:
+            yield
+        finally:
+            self._reuses_reading = False
 
     def record_own_commit(self, total_before: int | None) -> None:
         """Note that the agent has committed a transaction, given the ``total`` just before it.
@@ -38,13 +53,15 @@ class RulesetPoller:
 
     def total(self) -> int | None:
         """Return the generation ID, which each transaction increments, or None on error."""
+        self._reading = None
         with contextlib.suppress(KernelError), self._socket as channel:
-            return nftables_netlink.generation(channel)
-        return None
+            self._reading = nftables_netlink.generation(channel)
+        return self._reading
 
     def by_others(self) -> int | None:
         """Return the generation ID minus the agent's own commits, or None on error."""
-        total = self.total()
+        can_reuse = self._reuses_reading and self._reading is not None
+        total = self._reading if can_reuse else self.total()
         return None if total is None else total - self._own_commits
 
     def outline(self, family: Family, table: str, chains: Iterable[str]) -> TableOutline:

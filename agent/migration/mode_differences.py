@@ -1,24 +1,18 @@
 """Prepare at startup for the ways in which onenth differs from the kube-proxy mode it replaces."""
 
 import contextlib
-from collections.abc import Iterable
 
 from agent import logs
-from agent.addresses import Family
 from agent.errors import (
     KernelError,
     LeftoverError,
 )
 from agent.linux.interface_addresses import has_interface
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.linux.sysctl import (
-    TCP_BE_LIBERAL,
-    read_int,
-)
 from agent.migration import ipvs_addresses
 from agent.migration.leftovers import list_unused
 from agent.proxy.node_addresses import IPVS_INTERFACE
-from agent.proxy.state.model import Proxy
+from agent.proxy.state.model import NodeConfig, Proxy
 
 log = logs.get()
 
@@ -36,7 +30,7 @@ _IPVS_MIGRATION_EFFECTS = (
 )
 
 
-def warn_of_new_invalid_rule(families: Iterable[Family]) -> None:
+def warn_of_new_invalid_rule(node: NodeConfig) -> None:
     """Log a warning if onenth is replacing a kube-proxy that forwarded INVALID packets.
 
     Unless the ``tcp_be_liberal`` sysctl is set, onenth drops packets in conntrack state INVALID in
@@ -44,21 +38,20 @@ def warn_of_new_invalid_rule(families: Iterable[Family]) -> None:
     if it sees only one direction of a connection, so dropping them breaks asymmetrically routed
     connections, even those that don't involve a Service.
     """
-    if read_int(TCP_BE_LIBERAL):
+    if not node.drop_invalid:
         return
 
-    for family in families:
-        leftovers = list_unused(family, SubprocessRunner(), {Proxy.KUBE_PROXY})
-        # Ignore listing errors. The agent reports them later, when it removes kube-proxy's rules.
-        with contextlib.suppress(LeftoverError):
-            if names := leftovers.find():
-                log.warning(
-                    "INVALID packets are dropped from now on, which breaks asymmetric routing",
-                    family=family.value,
-                    replaces=min(names),
-                    remedy="set conntrack.tcpBeLiberal (--conntrack-tcp-be-liberal) if only one"
-                    " direction of some connections passes through this node",
-                )
+    leftovers = list_unused(node.family, SubprocessRunner(), {Proxy.KUBE_PROXY})
+    # Ignore listing errors. The agent reports them later, when it removes kube-proxy's rules.
+    with contextlib.suppress(LeftoverError):
+        if names := leftovers.find():
+            log.warning(
+                "INVALID packets are dropped from now on, which breaks asymmetric routing",
+                family=node.family.value,
+                replaces=min(names),
+                remedy="set conntrack.tcpBeLiberal (--conntrack-tcp-be-liberal) if only one"
+                " direction of some connections passes through this node",
+            )
 
 
 def prepare_to_leave_ipvs_mode() -> None:

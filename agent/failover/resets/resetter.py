@@ -24,7 +24,7 @@ from agent.failover.table.rules import RESET_TRIGGER_SEQUENCE
 from agent.failover.table.sets import DIRECT_REPLY, RESET_ANSWERED, SILENT, STALLED
 from agent.linux import conntrack
 from agent.linux.conntrack import ConntrackEntry
-from agent.linux.netlink import FAMILIES, NetlinkSocket
+from agent.linux.netlink import FAMILIES, PersistentSocket
 from agent.linux.worker import Worker
 from agent.proxy.state.destinations import Destinations
 from agent.proxy.state.ejection import Ejection
@@ -108,6 +108,12 @@ class Resetter(Worker):
         self._timer = StallTimer(self._is_abandoned)
         self._scanned_nodes = frozenset[str]()
         self._needs_rescan = threading.Event()
+        self._socket = PersistentSocket()
+
+    def stop(self) -> None:
+        """Stop the thread, and close its socket."""
+        super().stop()
+        self._socket.close()
 
     def rescan(self) -> None:
         """Look for connections to dead nodes again, because a Service was raised to ``full``."""
@@ -142,7 +148,7 @@ class Resetter(Worker):
                 yield entry
 
     def _expired_stalls(self) -> list[ConntrackEntry]:
-        with NetlinkSocket() as sock:
+        with self._socket as sock:
             replies = ReplyReader(sock)
             if self._timer.is_active:
                 self._timer.confirm(replies.connections(self._family, RESET_ANSWERED))

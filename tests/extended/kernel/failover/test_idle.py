@@ -118,6 +118,17 @@ def test_stalled_connections_are_polled_only_while_there_is_a_service(node: Node
         node.wait_asleep(Resetter)
 
 
+def test_the_polls_for_stalled_connections_share_a_socket(node, monkeypatch):
+    reader = Mock(wraps=ReplyReader)
+    monkeypatch.setattr("agent.failover.resets.resetter.ReplyReader", reader)
+    monkeypatch.setattr("agent.failover.table.syncer.TableSyncer.can_reset", True)
+
+    node.sync(node.services.put(local(A)))
+    until(lambda: reader.call_count >= 2)
+
+    assert reader.call_args_list[0] == reader.call_args_list[1]
+
+
 def test_the_only_node_of_a_cluster_does_not_poll_for_dead_nodes(node: Node) -> None:
     """As in the ``kubernetes`` Service, one endpoint is the node's IP and has no node name."""
     node.wait_asleep(DetectorThread)
