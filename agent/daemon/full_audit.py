@@ -1,6 +1,6 @@
 """Audit all rules, kernel settings and routes when ``onenth verify`` asks for it.
 
-The audit is a generator that the main loop advances by one *slice* per iteration, so syncs keep
+The audit is a generator that the main loop advances by one chunk per iteration, so syncs keep
 running. It has any drift repaired in the usual way, and then audits again to see whether that
 worked. Requests that arrive during an audit share the next one.
 """
@@ -25,8 +25,8 @@ from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS, KernelChec
 from agent.report.status import agent_socket
 from agent.report.status.audit_report import AgentReport, FamilyAudit, TableAudit
 
-#: A task that yields the seconds to pause after each slice, and returns a result.
-type _Sliced[T] = Generator[float, None, T]
+#: A task that yields the seconds to pause after each chunk, and returns a result.
+type _Task[T] = Generator[float, None, T]
 
 #: The share of a core that audits may use over time, and how far they may run ahead of it.
 _CPU_SHARE = 0.25
@@ -56,20 +56,20 @@ class FullAudit:
     describe: Callable[[list[FamilyAudit]], AgentReport]
 
     def __post_init__(self) -> None:
-        self.due_at = math.inf  # the monotonic time of the next slice
-        self._slices: Iterator[float] = iter(())
+        self.due_at = math.inf  # the monotonic time of the next chunk
+        self._chunks: Iterator[float] = iter(())
         self._paid_at = -math.inf  # when the CPU time used so far will be within the budget
 
     def step(self) -> None:
-        """Run a slice if one is due, or start an audit if one has been requested."""
+        """Run a chunk if one is due, or start an audit if one has been requested."""
         started = time.monotonic()
         if self.due_at == math.inf:
             if self.member and (clients := agent_socket.take_requests(self.member)):
-                self._slices = self._answer(self.member, clients)
+                self._chunks = self._answer(self.member, clients)
                 self.due_at = started
         elif self.due_at <= started:
             cpu_at_start = cpu_seconds_with_children()
-            pause = next(self._slices, math.inf)
+            pause = next(self._chunks, math.inf)
             cost = cpu_seconds_with_children() - cpu_at_start
             self._paid_at = max(self._paid_at, started) + cost / _CPU_SHARE
             self.due_at = max(started + pause, self._paid_at - _BURST_CPU_SECONDS / _CPU_SHARE)
@@ -80,7 +80,7 @@ class FullAudit:
             results.append((yield from self._audit_family(family)))  # noqa: PERF401  it yields
         agent_socket.send_reply(member, clients, msgspec.json.encode(self.describe(results)))
 
-    def _audit_family(self, family: FamilyLoop) -> _Sliced[FamilyAudit]:
+    def _audit_family(self, family: FamilyLoop) -> _Task[FamilyAudit]:
         result = FamilyAudit(family.name)
         started = time.monotonic()
         result.rules = yield from _audit_and_repair(
@@ -112,7 +112,7 @@ class FullAudit:
                     loop.scheduler.postpone(STEP_PERIOD)
             yield drift
 
-    def _check_kernel(self, family: Family) -> _Sliced[list[Finding]]:
+    def _check_kernel(self, family: Family) -> _Task[list[Finding]]:
         """Return the problems that two checks find, since a pod's route can be missing briefly."""
         first = list(self.kernel_check.check(family, _SAMPLE_SIZE))
         yield RECHECK_DELAY_SECONDS if first else 0.0
@@ -126,20 +126,20 @@ def _audit_and_repair(
     *,
     is_written: Callable[[], bool],
     is_failing: Callable[[], bool],
-) -> _Sliced[TableAudit]:
+) -> _Task[TableAudit]:
     """Run ``audit``, and if it finds drift, have that repaired and run it again.
 
-    Slices only run while ``is_written``, as the kernel's rules are known to differ at other times.
+    Chunks only run while ``is_written``, as the kernel's rules are known to differ at other times.
     """
 
-    def wait() -> _Sliced[None]:
+    def wait() -> _Task[None]:
         deadline = time.monotonic() + _MAX_WAIT_SECONDS
         while not is_written():
             if is_failing() or time.monotonic() > deadline:
                 raise ReadError("the agent has not managed to write them")
             yield _POLL_SECONDS
 
-    def audit_once() -> _Sliced[tuple[list[Drift], str]]:
+    def audit_once() -> _Task[tuple[list[Drift], str]]:
         found: list[Drift] = []
         error = ""
         try:

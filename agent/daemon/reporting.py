@@ -24,7 +24,7 @@ from agent.proxy.state.model import FailoverLevel
 from agent.proxy.state.store import Store
 from agent.proxy.sync.progress import Progress
 from agent.report.checks.rules_check import find_service_rules
-from agent.report.health.agent_health import HealthState, probe_routes
+from agent.report.health.agent_health import HealthState, health_routes
 from agent.report.health.node_ports import HealthCheckServer
 from agent.report.http.file_descriptors import max_listeners, raise_open_files_limit
 from agent.report.http.http_server import HttpServer, Limits
@@ -187,8 +187,8 @@ class Reporting:
     def _servers(self) -> Iterator[HttpServer]:
         hard_fail = self._config.bind_address_hard_fail
         if address := self._config.healthz_bind_address:
-            probes = probe_routes(self.health, self.metrics)
-            yield HttpServer("health", address, probes, hard_fail=hard_fail)
+            checks = health_routes(self.health, self.metrics)
+            yield HttpServer("health", address, checks, hard_fail=hard_fail)
         if address := self._config.metrics_bind_address:
             routes = status_routes(self.reporter.status)
             limits = Limits(seconds=_RESPONSE_TIMEOUT_SECONDS)

@@ -126,7 +126,7 @@ class DesiredTable(DesiredRules[ServiceContent]):
                 self.node,
                 before if keeps_slots else None,
                 map_numbers=map_numbers,
-                write=record.stamp + self._restarts,
+                write=record.generation + self._restarts,
             )
             self.services[key] = content
 

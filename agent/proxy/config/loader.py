@@ -1,8 +1,8 @@
 """Load the configuration, and watch the configuration file for changes.
 
 Flags take precedence over environment variables, followed by the file and then the defaults. The
-file may be in onenth's format or kube-proxy's. A setting is identified by its *key*, which is its
-path in the file, such as ``iptables.syncPeriod``.
+file may be in onenth's format or kube-proxy's. A setting is identified by its dotted path in
+the file, such as ``iptables.syncPeriod``.
 
 onenth doesn't implement kube-proxy's ipvs mode. ``mode: ipvs`` is translated to nftables mode, with
 iptables mode as the fallback for nodes that don't support nftables.

@@ -1,7 +1,7 @@
 """Delete the conntrack entries that disagree with the Services, in background threads.
 
 NAT is decided on a flow's first packet, so an entry outlives the rules that created it. After a
-sync that can have made entries stale, a *cleaner* scans conntrack and compares each entry with the
+sync that can have made entries stale, a thread scans conntrack and compares each entry with the
 current ``Destinations``. The main loop doesn't wait for that. If the endpoints change during a
 scan, it continues with the new ones, and a second scan rechecks the entries before that point.
 

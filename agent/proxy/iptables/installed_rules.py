@@ -98,7 +98,7 @@ class IptablesRules:
                 yield Iptables(tool, Family.V4, runner=self._runner)
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
-        """Yield a removal step for each backend in which ``proxies`` may have left rules.
+        """Yield a ``Leftover`` for each backend in which ``proxies`` may have left rules.
 
         ``proxies`` says whose rules to remove. ``Proxy.EITHER`` selects the iptables mode rules,
         which either onenth or kube-proxy could have written. ``Proxy.KUBE_PROXY`` selects the
@@ -111,7 +111,7 @@ class IptablesRules:
             yield from self._leftover_sets(family, is_all=is_all, waits=is_all and bool(rules))
 
     def _leftover_sets(self, family: Family, *, is_all: bool, waits: bool) -> Iterator[Leftover]:
-        """Yield a step that destroys all IP sets, or only those that no rule uses.
+        """Yield a ``Leftover`` that destroys all IP sets, or only those that no rule uses.
 
         It ``waits`` for the sets if their rules have just been removed, and else skips busy ones.
         """

@@ -19,7 +19,7 @@ from agent.linux.subprocess_runner import Runner
 from agent.proxy.config.settings import Config
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
-from agent.proxy.iptables.kernel.iptables import Iptables, probe
+from agent.proxy.iptables.kernel.iptables import Iptables, detect_features
 from agent.proxy.iptables.kernel.localnet import write_guard
 from agent.proxy.iptables.kernel.set_keeper import SetKeeper
 from agent.proxy.iptables.rules.ruleset import RuleSet
@@ -91,7 +91,7 @@ class IptablesMode:
         backend_choice.require_other_backend_empty(choice, self._runner)
 
         tool = self._tool = choice.tool
-        features = probe(tool, runner=self._runner, counters=_create_counters())
+        features = detect_features(tool, runner=self._runner, counters=_create_counters())
         self._counters = features.counters
 
         log.info(

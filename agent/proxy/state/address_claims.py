@@ -1,4 +1,4 @@
-"""Resolve conflicts between Services that claim the same IP, protocol and port (a *target*).
+"""Resolve conflicts between Services that claim the same IP, protocol and port.
 
 The API server doesn't check ``externalIPs`` or load balancer IPs for conflicts. A Service could
 list the cluster IP of kube-dns as an external IP and hijack the cluster's DNS traffic. Addresses
@@ -8,7 +8,7 @@ comes before age because an attacker could add an external IP to a Service older
 
 A node port is claimed once, under the placeholder address ``node``, which stands for all of the
 node's IPs. For example, on a node with the IP 10.0.0.1, node port 30080 competes with a Service
-that uses port 30080 on the external IP 10.0.0.1. We call ``node`` and 10.0.0.1 *aliases*.
+that uses port 30080 on the external IP 10.0.0.1.
 """
 
 import enum
@@ -24,16 +24,16 @@ from agent.proxy.state.external_addresses import Unserved
 from agent.proxy.state.model import ServicePort
 from agent.proxy.state.services import ADDRESS_CONFLICT, Problem, make_problems
 
-#: Maximum number of competing Services to recheck when a target gets a new winner, strongest claims
-#: first. Skipping the rest is safe because they lose either way, although their "belongs to Service
-#: X" messages may keep naming the old winner.
+#: Maximum number of competing Services to recheck when an address gets a new winner, strongest
+#: claims first. Skipping the rest is safe because they lose either way, although their "belongs to
+#: Service X" messages may keep naming the old winner.
 MAX_CONFLICT_UPDATES = 10
 #: The placeholder addresses under which node ports are claimed. They appear in conflict messages.
 _NODE_PLACEHOLDERS = {Family.V4: "node", Family.V6: "IPv6 node"}
 
 
 class ClaimedAddress(NamedTuple):
-    """The target of a claim. ``address`` is an IP, or ``node`` or ``IPv6 node`` for a node port."""
+    """What a Service claims. ``address`` is an IP, or ``node`` or ``IPv6 node`` for a node port."""
 
     address: str
     protocol: str
@@ -55,7 +55,7 @@ class Rank(enum.IntEnum):
 
 
 class Claim(NamedTuple):
-    """One Service's claim on a target. Claims compare as tuples, and the lowest wins."""
+    """One Service's claim on an address. Claims compare as tuples, and the lowest wins."""
 
     rank: Rank
     created: str
@@ -63,13 +63,13 @@ class Claim(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """A target that a Service claimed, and the other Service that won it."""
+    """An address that a Service claimed, and the other Service that won it."""
 
-    target: ClaimedAddress
+    claimed: ClaimedAddress
     winner: Key
 
     def __str__(self) -> str:
-        return f"{self.target} belongs to Service {self.winner}"
+        return f"{self.claimed} belongs to Service {self.winner}"
 
 
 Claims = dict[ClaimedAddress, Claim]
@@ -79,12 +79,12 @@ def conflict_problems(key: Key, conflicts: Collection[Conflict]) -> tuple[Proble
     """Describe a Service's conflicts. Only the node learns of winners in other namespaces."""
     local = [each for each in conflicts if each.winner.namespace == key.namespace]
     foreign = [each for each in conflicts if each.winner.namespace != key.namespace]
-    texts = [(each.target, str(each)) for each in local]
+    texts = [(each.claimed, str(each)) for each in local]
     texts += [
-        (each.target, f"{each.target} belongs to a Service in another namespace")
+        (each.claimed, f"{each.claimed} belongs to a Service in another namespace")
         for each in foreign
     ]
-    public = [Unserved(str(target), text) for target, text in texts]
+    public = [Unserved(str(claimed), text) for claimed, text in texts]
     details = [replace(each, is_detail=True) for each in make_problems(key, map(str, foreign))]
     return (*make_problems(key, public, ADDRESS_CONFLICT), *details)
 
@@ -92,7 +92,7 @@ def conflict_problems(key: Key, conflicts: Collection[Conflict]) -> tuple[Proble
 def claims_of(
     ports: Iterable[ServicePort], created: str, proxy_ips: Collection[str] = ()
 ) -> Claims:
-    """Map each target that a Service claims to its strongest claim on that target.
+    """Map each address that a Service claims to its strongest claim on that address.
 
     Args:
         ports: The Service's ports in all IP families.
@@ -103,15 +103,18 @@ def claims_of(
     claims: Claims = {}
     for port in ports:
         reserved = [ClaimedAddress(ip, port.protocol, port.port) for ip in proxy_ips]
-        reserved += _health_check_targets(port)
-        for target, rank in (*_targets(port), *((target, Rank.RESERVED) for target in reserved)):
+        reserved += _health_check_addresses(port)
+        for claimed, rank in (
+            *_dnat_addresses(port),
+            *((claimed, Rank.RESERVED) for claimed in reserved),
+        ):
             claim = Claim(rank, created or "~", port.service)
-            claims[target] = min(claim, claims.get(target, claim))
+            claims[claimed] = min(claim, claims.get(claimed, claim))
     return claims
 
 
-def _targets(port: ServicePort) -> Iterator[tuple[ClaimedAddress, Rank]]:
-    """Yield each target that a Service port's rules would DNAT, with the rank of its claim."""
+def _dnat_addresses(port: ServicePort) -> Iterator[tuple[ClaimedAddress, Rank]]:
+    """Yield each address that a Service port's rules would DNAT, with the rank of its claim."""
     if port.node_port:
         yield (
             ClaimedAddress(_node_placeholder(port.cluster_ip), port.protocol, port.node_port),
@@ -125,7 +128,7 @@ def _targets(port: ServicePort) -> Iterator[tuple[ClaimedAddress, Rank]]:
         yield ClaimedAddress(ip, port.protocol, port.port), Rank.ASSIGNED
 
 
-def _health_check_targets(port: ServicePort) -> list[ClaimedAddress]:
+def _health_check_addresses(port: ServicePort) -> list[ClaimedAddress]:
     number = port.health_check_node_port
     return [ClaimedAddress(_node_placeholder(port.cluster_ip), "tcp", number)] if number else []
 
@@ -136,7 +139,7 @@ def _node_placeholder(ip: str) -> str:
 
 
 class AddressClaims:
-    """Tracks the claims of all Services and decides which Service wins each target."""
+    """Tracks the claims of all Services and decides which Service wins each address."""
 
     def __init__(self) -> None:
         self._claims: dict[ClaimedAddress, list[Claim]] = {}  # sorted, so the first one wins
@@ -145,15 +148,15 @@ class AddressClaims:
     def update(self, before: Claims, after: Claims) -> set[Key]:
         """Replace one Service's claims, and return the Services whose conflicts need rechecking."""
         affected: set[Key] = set()
-        for target, claim in before.items() - after.items():
-            affected.update(self._affected_services(target, claim))
-            claims = self._claims[target]
+        for claimed, claim in before.items() - after.items():
+            affected.update(self._affected_services(claimed, claim))
+            claims = self._claims[claimed]
             del claims[bisect_left(claims, claim)]
             if not claims:
-                del self._claims[target]
-        for target, claim in after.items() - before.items():
-            insort(self._claims.setdefault(target, []), claim)
-            affected.update(self._affected_services(target, claim))
+                del self._claims[claimed]
+        for claimed, claim in after.items() - before.items():
+            insort(self._claims.setdefault(claimed, []), claim)
+            affected.update(self._affected_services(claimed, claim))
         return affected
 
     def set_node_ips(self, family: Family, ips: Collection[str]) -> set[Key]:
@@ -165,55 +168,57 @@ class AddressClaims:
         self._node_ips[_NODE_PLACEHOLDERS[family]] = after
         changed = before ^ after
         affected: set[Key] = set()
-        for target in self._claims:
-            if target.address in changed:
-                overlapping = self._overlapping_claims(target, {_node_placeholder(target.address)})
+        for claimed in self._claims:
+            if claimed.address in changed:
+                overlapping = self._overlapping_claims(
+                    claimed, {_node_placeholder(claimed.address)}
+                )
                 affected.update(claims[0].service for claims in overlapping)
         return affected
 
-    def _affected_services(self, target: ClaimedAddress, claim: Claim) -> Iterator[Key]:
+    def _affected_services(self, claimed: ClaimedAddress, claim: Claim) -> Iterator[Key]:
         """Yield the Services to recheck when a claim is added or removed.
 
-        A claim that isn't the best one for its target affects no other Service.
+        A claim that isn't the best one for its address affects no other Service.
         """
-        if self._claims[target][0] != claim:
+        if self._claims[claimed][0] != claim:
             return
-        node = _node_placeholder(target.address)
-        aliases = self._node_ips.get(target.address, frozenset())
-        if target.address in self._node_ips.get(node, ()):
-            aliases = frozenset({node})
-        for claims in self._overlapping_claims(target, aliases):
+        node = _node_placeholder(claimed.address)
+        overlapping = self._node_ips.get(claimed.address, frozenset())
+        if claimed.address in self._node_ips.get(node, ()):
+            overlapping = frozenset({node})
+        for claims in self._overlapping_claims(claimed, overlapping):
             yield from (other.service for other in claims[:MAX_CONFLICT_UPDATES])
 
     def _overlapping_claims(
-        self, target: ClaimedAddress, aliases: Collection[str]
+        self, claimed: ClaimedAddress, overlapping: Collection[str]
     ) -> Iterator[list[Claim]]:
-        """Yield the claims that compete for ``target``, as one sorted list per address.
+        """Yield the claims that compete for ``claimed``, as one sorted list per address.
 
-        The claims on ``target`` itself come first, followed by those on the same protocol and port
-        at each address in ``aliases``.
+        The claims on ``claimed`` itself come first, followed by those on the same protocol and port
+        at each address in ``overlapping``.
         """
-        for address in (target.address, *aliases):
-            if claims := self._claims.get(target._replace(address=address)):
+        for address in (claimed.address, *overlapping):
+            if claims := self._claims.get(claimed._replace(address=address)):
                 yield claims
 
-    def _winner(self, target: ClaimedAddress) -> Key:
-        """Return the Service that wins a target. At a node IP, node port claims compete too."""
-        claim = self._claims[target][0]
-        node = _node_placeholder(target.address)
-        if target.address in self._node_ips.get(node, ()):
-            claim = min([claim, *self._claims.get(target._replace(address=node), [])[:1]])
+    def _winner(self, claimed: ClaimedAddress) -> Key:
+        """Return the Service that wins an address. At a node IP, node port claims compete too."""
+        claim = self._claims[claimed][0]
+        node = _node_placeholder(claimed.address)
+        if claimed.address in self._node_ips.get(node, ()):
+            claim = min([claim, *self._claims.get(claimed._replace(address=node), [])[:1]])
         return claim.service
 
-    def _node_port_conflicts(self, target: ClaimedAddress) -> Iterator[Conflict]:
+    def _node_port_conflicts(self, claimed: ClaimedAddress) -> Iterator[Conflict]:
         """Yield a conflict for each node IP at which a stronger claim overrides this node port.
 
-        Yields nothing if ``target`` isn't a node port.
+        Yields nothing if ``claimed`` isn't a node port.
         """
-        for address in self._node_ips.get(target.address, ()):
-            external = target._replace(address=address)
+        for address in self._node_ips.get(claimed.address, ()):
+            external = claimed._replace(address=address)
             for claim in self._claims.get(external, [])[:1]:
-                if claim < self._claims[target][0] and claim.rank is not Rank.RESERVED:
+                if claim < self._claims[claimed][0] and claim.rank is not Rank.RESERVED:
                     yield Conflict(external, claim.service)
 
     def served(
@@ -234,13 +239,13 @@ class AddressClaims:
         for port in ports:
             lost: set[str] = set()
             overridden: list[Conflict] = []
-            for target, _ in _targets(port):
-                winner = self._winner(target)
+            for claimed, _ in _dnat_addresses(port):
+                winner = self._winner(claimed)
                 if winner != port.service:
-                    lost.add(target.address)
-                    conflicts.append(Conflict(target, winner))
+                    lost.add(claimed.address)
+                    conflicts.append(Conflict(claimed, winner))
                 else:
-                    overridden += self._node_port_conflicts(target)
+                    overridden += self._node_port_conflicts(claimed)
 
             conflicts += overridden
             remaining = _without_addresses(port, lost) if lost else port
@@ -249,8 +254,8 @@ class AddressClaims:
             )
 
         # All of a Service's ports have the same health check node port.
-        for target in _health_check_targets(ports[0]) if ports else ():
-            conflicts += self._node_port_conflicts(target)
+        for claimed in _health_check_addresses(ports[0]) if ports else ():
+            conflicts += self._node_port_conflicts(claimed)
         if not conflicts:
             return ports, conflicts
         return tuple(service_ports), conflicts

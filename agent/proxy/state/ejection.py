@@ -19,7 +19,7 @@ from agent.proxy.state.topology import ready_or_draining
 
 
 class NodeState(enum.Enum):
-    """Another node's health, as determined by *probes*: pings or TCP connection attempts.
+    """Another node's health, as determined by probes: pings or TCP connection attempts.
 
     See ``agent.failover.ejection.state_machine`` for the transitions between states.
     """

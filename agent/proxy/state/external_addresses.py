@@ -1,6 +1,6 @@
 """Decide which of a Service's external IPs and load balancer IPs are served, and to which clients.
 
-``loadBalancerSourceRanges`` *fails closed*: if a Service lists any ranges, its load balancer IPs
+``loadBalancerSourceRanges`` fails closed: if a Service lists any ranges, its load balancer IPs
 accept only the clients in the ranges that could be applied, even if that leaves none. The same goes
 for the older annotation, which Kubernetes' cloud providers read if the field is empty.
 """

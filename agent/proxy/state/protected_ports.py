@@ -4,7 +4,7 @@ These are the kubelet's and the agent's ports on this node's IPs, and the API se
 loses only that IP on that TCP port, or that node port. Load balancer IPs are treated like external
 IPs, because k3s gives every LoadBalancer Service the nodes' own addresses.
 
-Some clusters reach the API server *through* a Service, and would be cut off without its rules. Such
+Some clusters reach the API server through a Service, and would be cut off without its rules. Such
 a Service keeps the address; see ``ProtectedPorts._fronts_api_server``.
 """
 

@@ -1,13 +1,13 @@
 """The in-memory store of Services and EndpointSlices, from which the rules are compiled.
 
 The store keeps one record per Service and a counter, the *generation*. Every change that can affect
-a rule increments the generation and *stamps* the Service's record with the new value. Records are
-ordered by stamp, so finding the changes since a given generation takes time proportional to the
+a rule increments the generation and saves the new value in the Service's record. Records are
+ordered by it, so finding the changes since a given generation takes time proportional to the
 number of changed Services, not to the size of the cluster.
 
 Each reader, such as the sync of one IP family, remembers the last generation that it processed.
 
-Several Services can *claim* the same IP, protocol and port, for example with ``externalIPs``.
+Several Services can claim the same IP, protocol and port, for example with ``externalIPs``.
 ``agent.proxy.state.address_claims`` decides which of them serves it.
 """
 
@@ -57,9 +57,9 @@ class ServiceRecord:
         #: The Service object's UID, which Events need. Empty if it has none, as in a manifest.
         self.uid = ""
         #: The generation of the last change, or 0 if this record has never affected any rules.
-        self.stamp = 0
+        self.generation = 0
         #: The generation of the last change to each IP family's rules.
-        self.family_stamps: dict[Family, int] = {}
+        self.family_generations: dict[Family, int] = {}
         #: The ports to program: ``declared``, minus the addresses lost in conflicts.
         self.ports: FamilyPorts = {}
         #: The ports as the Service object declares them, before address conflicts are resolved.
@@ -159,7 +159,7 @@ class Store:
     ) -> None:
         self.node_name = node_name
         self.generation = 0
-        #: The cluster IP ranges. Changing them doesn't stamp any record or advance the generation.
+        #: The cluster IP ranges. Changing them doesn't advance the generation.
         self.service_cidrs = ServiceCidrs()
         #: Having too many endpoints is reported only here. It isn't a ``Problem`` of one object,
         #: because a change to the Service or to any of its slices can cause or fix it.
@@ -228,7 +228,7 @@ class Store:
 
         Pass 0 to get every record that has ever affected the rules and is still in the store.
         """
-        return tuple(itertools.takewhile(lambda record: record.stamp > generation, self))
+        return tuple(itertools.takewhile(lambda record: record.generation > generation, self))
 
     def forget(self, synced: Mapping[Family, int]) -> None:
         """Discard the records that have no ports or slices, once their deletion has been synced.
@@ -238,7 +238,7 @@ class Store:
         """
         for key in list(self._maybe_empty):
             record = self._records[key]
-            if any(record.family_stamps.get(family, 0) > synced[family] for family in synced):
+            if any(record.family_generations.get(family, 0) > synced[family] for family in synced):
                 continue
             self._maybe_empty.remove(key)
             if not record.slices and not record.declared:
@@ -356,7 +356,7 @@ class Store:
                 conflicts += lost
 
             changed = {f for f in Family if before.get(f, ()) != record.ports.get(f, ())}
-            self._stamp(record, changed)
+            self._mark_changed(record, changed)
             families |= changed
 
             problems[key] = (*record.problems, *conflict_problems(key, conflicts))
@@ -408,7 +408,7 @@ class Store:
         families = {
             part.family for part in (before, state) if part and record.ports.get(part.family)
         }
-        self._stamp(record, families)
+        self._mark_changed(record, families)
         return frozenset(families) | self._guard_after_slice(service, state)
 
     def _guard_after_slice(self, service: Key, state: SliceState | None) -> frozenset[Family]:
@@ -437,14 +437,14 @@ class Store:
                 for state in record.slices.values()
                 if any(map(difference.covers, state.endpoints)) and record.ports.get(state.family)
             }
-            self._stamp(record, families)
+            self._mark_changed(record, families)
             changed |= families
         return changed
 
     # Records ---------------------------------------------------------------------------
 
     def _get_or_create_record(self, key: Key) -> ServiceRecord:
-        """Get or create a Service's record. A new one has stamp 0, so it sorts as the oldest."""
+        """Get or create a Service's record. A new one has generation 0, so it sorts first."""
         if key not in self._records:
             self._records[key] = ServiceRecord(key, self._ejection, self.node_name)
             self._records.move_to_end(key, last=False)
@@ -463,12 +463,12 @@ class Store:
         else:
             self.oversized.pop(record.key, None)
 
-    def _stamp(self, record: ServiceRecord, families: Collection[Family]) -> None:
+    def _mark_changed(self, record: ServiceRecord, families: Collection[Family]) -> None:
         """Mark a record as the most recently changed, unless ``families`` is empty."""
         if families:
             self.generation += 1
-            record.stamp = self.generation
-            record.family_stamps |= dict.fromkeys(families, self.generation)
+            record.generation = self.generation
+            record.family_generations |= dict.fromkeys(families, self.generation)
             self._records.move_to_end(record.key)
 
 

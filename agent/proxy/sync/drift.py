@@ -6,8 +6,8 @@ look for it. Both see only what is in the kernel now, so one that fails or is sk
 - A *poll* runs twice a second, if another program has committed a change. It checks only the chains
   that many Services depend on, which is enough to notice a flush.
 - An *audit* runs every sync period. It finds any chain or map that was emptied or deleted, and
-  compares a sample of everything else. A *round* is a series of audits that together cover all
-  rules. After a clean round, audits pause until the next commit.
+  compares a sample of everything else. Once the audits have cycled through all rules without
+  finding drift, they pause until the next commit.
 
 The sync that reverts drift is called a *repair*.
 """
@@ -87,8 +87,8 @@ class TableChecks:
         check_flushes: Looks for any emptied or deleted chain or map, in each audit that follows
             another program's commit.
         check_contents: The expensive check. The kernel can't list a part of a map, so instead of
-            checking a sample each time, the last audit of each round checks everything. It
-            works in slices, and yields the drift in each, or None while it waits.
+            checking a sample each time, the last audit of each cycle checks everything. It
+            works in chunks, and yields the drift in each, or None while it waits.
 
     Attributes:
         is_round_incomplete: ``check_contents`` sets this if it has put off part of its work, so
@@ -109,15 +109,15 @@ class TableChecks:
         self._check_contents = check_contents
         #: For each check, ``commits.by_others()`` when it last found nothing.
         self._clean_at: dict[object, int | None] = {}
-        self._audited: int | None = None  # ``commits.total()`` at the last clean round
-        self._progress = 0  # how many Services the audits of this round have accounted for
+        self._audited: int | None = None  # ``commits.total()`` at the last clean cycle
+        self._progress = 0  # how many Services the audits of this cycle have accounted for
 
     def poll(self) -> list[Drift]:
         """Check the table's outline, unless no other program has committed since it was intact."""
         return self._after_foreign_commit(self._check_outline)
 
     def audit(self, services: int) -> Iterator[list[Drift] | None]:
-        """Run the next audit of a table with this many Services, until a slice has drift."""
+        """Run the next audit of a table with this many Services, until a chunk has drift."""
         commits = self._commits.total()
         if commits is not None and commits == self._audited:
             return

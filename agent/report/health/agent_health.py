@@ -236,12 +236,12 @@ class HealthState:
         return HealthResponse(200 if is_ok else 503, body | details | {"status": families})
 
 
-def probe_routes(state: HealthState, metrics: Metrics) -> dict[str, Handler]:
+def health_routes(state: HealthState, metrics: Metrics) -> dict[str, Handler]:
     """Map ``/healthz``, ``/livez`` and ``/readyz`` to handlers that also update the metrics."""
 
-    def route(responses: Counter, probe: Callable[[], HealthResponse]) -> Handler:
+    def route(responses: Counter, check: Callable[[], HealthResponse]) -> Handler:
         async def handle(_: web.BaseRequest) -> web.Response:
-            code, body = probe()
+            code, body = check()
             responses.labels(code).inc()
             return web.Response(status=code, body=msgspec.json.encode(body), content_type=JSON)
 

@@ -52,7 +52,7 @@ def _loses_failed_changes() -> None:
         try:
             return sync(self, store)
         except RestoreError:
-            self._doubtful.clear()
+            self._dirty_chains.clear()
             self.needs_full = False
             return family_syncer.SyncResult(full=False)
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from agent.addresses import Family
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
-from agent.proxy.iptables.rules.chain_names import CANARY, PROBE_CHAIN
+from agent.proxy.iptables.rules.chain_names import CANARY, DRY_RUN_CHAIN
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from tests.support.fakes.kernel_transaction import (
     BUILT_IN,
@@ -105,8 +105,8 @@ class FakeKernel:
             raise RestoreError(f"restore failed: {error}", RestoreErrorKind.INPUT) from error
 
     def check_rules(self, table: str, rules: Sequence[str]) -> None:
-        self.restore(TableUpdate(table, {PROBE_CHAIN: rules}).text())
-        self.restore(TableUpdate(table, {PROBE_CHAIN: ()}, [f"-X {PROBE_CHAIN}"]).text())
+        self.restore(TableUpdate(table, {DRY_RUN_CHAIN: rules}).text())
+        self.restore(TableUpdate(table, {DRY_RUN_CHAIN: ()}, [f"-X {DRY_RUN_CHAIN}"]).text())
 
     def chains(self, table: str) -> set[str]:
         """Return the names of the table's chains, including the built-in ones."""

@@ -1,9 +1,10 @@
-"""Choose this node's iptables *backend*: nft or legacy.
+"""Choose this node's iptables backend: nft or legacy.
 
 Neither backend sees the other's rules, so everything that writes Service rules on a node must use
-the same one. The kubelet advertises its choice by keeping a *hint chain* in that backend's mangle
-table. ``iptables.backend: auto`` follows version 3 of kubernetes-sigs/iptables-wrappers, which most
-kube-proxy images ship. It picks the first backend that has a hint chain, in this order:
+the same one. The kubelet advertises its choice by keeping the chain KUBE-IPTABLES-HINT in that
+backend's mangle table. ``iptables.backend: auto`` follows version 3 of
+kubernetes-sigs/iptables-wrappers, which most kube-proxy images ship. It picks the first backend
+that has a hint chain, in this order:
 
 1. nft, IPv4 mangle table
 2. nft, IPv6 mangle table

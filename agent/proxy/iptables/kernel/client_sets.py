@@ -1,8 +1,8 @@
 """Create, enlarge and destroy the IP sets that remember the clients of sticky Services.
 
 ``xt_recent`` remembers only 100 clients per endpoint. Each endpoint of a Service with session
-affinity therefore also has a *client set*, which packets fill. A set must exist before the first
-rule that names it, and can only be destroyed once the kernel has released the last one.
+affinity therefore also has an IP set of its clients, which packets fill. A set must exist before
+the first rule that names it, and can only be destroyed once the kernel has released the last one.
 
 A packet can't enlarge a set, and a client whose bucket already holds 12 others is silently not
 added. So a set starts small, and is swapped for a larger one long before that is likely.

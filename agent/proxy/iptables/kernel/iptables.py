@@ -42,7 +42,7 @@ from agent.proxy.iptables.kernel.save_by_chain import (
 )
 from agent.proxy.iptables.kernel.xtables_lock import WITHOUT_LOCK, xtables_lock
 from agent.proxy.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
-from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
+from agent.proxy.iptables.rules.chain_names import DRY_RUN_CHAIN
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.syntax.save_parser import logical_lines, parse_save
 from agent.text import truncate
@@ -188,8 +188,8 @@ class Iptables:
         ``iptables-restore --test`` doesn't consult the kernel, so this briefly adds the rules to a
         chain that sees no packets.
         """
-        self.restore(TableUpdate(table, {PROBE_CHAIN: rules}).text())
-        self.restore(TableUpdate(table, {PROBE_CHAIN: ()}, [f"-X {PROBE_CHAIN}"]).text())
+        self.restore(TableUpdate(table, {DRY_RUN_CHAIN: rules}).text())
+        self.restore(TableUpdate(table, {DRY_RUN_CHAIN: ()}, [f"-X {DRY_RUN_CHAIN}"]).text())
 
     # Noticing changes --------------------------------------------------------------------
 
@@ -401,7 +401,9 @@ def _parse_chains(dump: str, table: str, names: Collection[str]) -> dict[str, li
     return {name: rules for name, rules in saved[table].items() if name in wanted}
 
 
-def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> IptablesFeatures:
+def detect_features(
+    tool: Tool, *, runner: Runner, counters: Iterable[str] = ()
+) -> IptablesFeatures:
     """Detect which IP families work, and which nfacct ``counters`` their rules can reference.
 
     The counters must already exist.

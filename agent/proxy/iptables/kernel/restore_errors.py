@@ -5,7 +5,7 @@ The legacy and nft backends report errors differently (as of iptables 1.8.9 and 
 - For an invalid option, both print ``Error occurred at line: 3`` and exit with status 2.
 - If a chain operation fails, such as deleting a missing chain, legacy prints ``line 3 failed`` and
   exits with status 1.
-- If the *kernel* rejects a table, legacy only points to the COMMIT line, whether the cause is a bad
+- If the kernel rejects a table, legacy only points to the COMMIT line, whether the cause is a bad
   rule, a concurrent writer or a memory shortage.
 - nft prints one line per kernel error, such as ``line 4: RULE_APPEND failed (Invalid argument):
   rule in chain FOO``. It exits with status 4. On legacy, the same status instead means that

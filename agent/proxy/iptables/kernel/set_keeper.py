@@ -64,7 +64,7 @@ class SetKeeper(Worker):
         super().__init__("client-sets", "cannot maintain IP sets, retrying")
         self._family = family
         self._kernel = kernel
-        self._probe = client_set("probe", family)  # tests the kernel, so no rule ever keeps it
+        self._test_set = client_set("probe", family)  # tests the kernel, so no rule ever keeps it
         self._is_supported: bool | None = None  # None until a Service needs a set
         self._is_started = False
         self._failed: Collection[str] = ()
@@ -181,7 +181,7 @@ class SetKeeper(Worker):
         return self._is_supported
 
     def _write_sample_rule(self) -> None:
-        name = next(iter(self._ready), self._probe)
+        name = next(iter(self._ready), self._test_set)
         if name not in self._ready:
             if errors := client_sets.create(self._family, {name: client_sets.buckets_for(0)}):
                 raise errors[name]
@@ -234,7 +234,7 @@ class SetKeeper(Worker):
             due = [
                 name
                 for name, released_at in self._released_at.items()
-                if now - released_at >= _GRACE_SECONDS or name == self._probe
+                if now - released_at >= _GRACE_SECONDS or name == self._test_set
             ]
             if due:
                 ip_sets.destroy(due[:_SETS_PER_DESTRUCTION])

@@ -1,7 +1,7 @@
 """The iptables rules that don't depend on any Service.
 
 These include the jumps from built-in chains to the KUBE-* chains, the masquerading and forwarding
-rules, and the *localnet guard*, which keeps other hosts from reaching 127.0.0.0/8 or posing as it.
+rules, and the rule that keeps other hosts from reaching 127.0.0.0/8 or posing as it.
 """
 
 import msgspec

@@ -17,7 +17,7 @@ SVL = "KUBE-SVL-"
 EXT = "KUBE-EXT-"
 FW = "KUBE-FW-"
 SEP = "KUBE-SEP-"
-#: The prefix of *branch* chains, which split a long chain such as KUBE-SERVICES into a search tree
+#: The prefix of branch chains, which split a long chain such as KUBE-SERVICES into a search tree
 #: (see the ``dispatch`` module). The prefix starts with KUBE-SVC- so that if kube-proxy replaces
 #: onenth, it deletes the branches as stale Service chains. Otherwise the branches would remain, and
 #: kube-proxy couldn't delete any Service chain that a branch still jumps to.
@@ -35,7 +35,7 @@ PROXY_FIREWALL = "KUBE-PROXY-FIREWALL"
 KUBELET_FIREWALL = "KUBE-FIREWALL"
 CANARY = "KUBE-PROXY-CANARY"
 #: A scratch chain for testing whether the kernel accepts a rule. Nothing jumps to it.
-PROBE_CHAIN = "KUBE-PROXY-PROBE"
+DRY_RUN_CHAIN = "KUBE-PROXY-PROBE"
 
 #: Matches per-Service chains. A name with the same prefix but no hash belongs to another program.
 _SERVICE_CHAIN = re.compile(r"KUBE-(?:SVC|SVL|EXT|FW|SEP)-[A-Z2-7]{16}")
@@ -67,7 +67,7 @@ def tree_chain(root: str, path: str) -> str:
     and the branch's depth. For example, 10.96.0.0/16 directly below the root is
     ``address a60/16 depth 1``, because the bytes 10 and 96 are 0x0a60.
 
-    For a page of a branch, ``root`` is the branch's name, and ``path`` its position and rules.
+    For a leaf of a branch, ``root`` is the branch's name, and ``path`` its position and rules.
     """
     return TREE + service_hash(root, path)[:_TREE_HASH_CHARS]
 
@@ -84,4 +84,4 @@ def is_service_chain(chain: str) -> bool:
 
 def is_deletable(chain: str) -> bool:
     """Return whether this is a kind of chain that the agent deletes once it is unused."""
-    return is_service_chain(chain) or is_tree_chain(chain) or chain == PROBE_CHAIN
+    return is_service_chain(chain) or is_tree_chain(chain) or chain == DRY_RUN_CHAIN

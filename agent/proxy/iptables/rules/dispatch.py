@@ -1,10 +1,10 @@
 """Lay out the *dispatch chains*, such as KUBE-SERVICES, which match a packet to its Service port.
 
-The *flat* layout is kube-proxy's: each dispatch chain is one long list of rules, which the first
+The flat layout is kube-proxy's: each dispatch chain is one long list of rules, which the first
 packet of every connection searches linearly.
 
-The *tree* layout arranges the same rules in a radix tree, with the dispatch chain as its *root*.
-Each rule has an integer *key* that concatenates its destination IP, protocol (4 bits) and port (16
+The tree layout arranges the same rules in a radix tree, with the dispatch chain as its root.
+Each rule has an integer key that concatenates its destination IP, protocol (4 bits) and port (16
 bits). If a chain has too many rules, they are grouped by the first hex digit in which their keys
 differ. Each group moves to a *branch* chain, which the original chain jumps to. A packet then
 traverses only a few rules in each of a few chains, and changing a rule only rewrites chains on the
@@ -12,7 +12,7 @@ path from the root to that rule.
 
 The tree's depth is limited, and a branch's name includes its depth. A chain therefore only ever
 jumps one level down, even while the kernel holds a mix of old and new branches during an update.
-A group that is still very long at that limit is divided among several branches, called *pages*.
+A group that is still very long at that limit is divided among several leaves.
 """
 
 import functools
@@ -43,9 +43,9 @@ MAX_INLINE_RULES = 2
 #: KUBE-SERVICES is one, and a Service's chains need up to five (FW, EXT, SVC, SEP and MARK-MASQ),
 #: which leaves three for other programs that jump to our chains.
 MAX_DEPTH = 6
-#: The length of a page. On nft, the time to read a chain grows with the square of its length, so
-#: without pages, a tenant could make every audit hold up the syncs.
-MAX_PAGE_RULES = 500
+#: The length of a leaf. On nft, the time to read a chain grows with the square of its length, so
+#: without leaves, a tenant could make every audit hold up the syncs.
+MAX_LEAF_RULES = 500
 #: An ordinary Service port has at most this many dispatch rules, but one can have thousands.
 _MAX_TYPICAL_PORT_RULES = 10
 #: The bits in one hex digit of a key. The protocol takes up exactly one digit.
@@ -87,7 +87,7 @@ class _Chain(NamedTuple):
         rules: The chain's rules in order, including the jumps to branches.
         targets: The branches that the chain jumps to.
         depth: The number of jumps from the root chain to this one.
-        keys: The keys that a branch or a page covers. Empty for a root chain.
+        keys: The keys that a branch or a leaf covers. Empty for a root chain.
     """
 
     rules: OwnedRules
@@ -257,11 +257,11 @@ class Dispatch:
                 chain.rules.extend([entry.rule for entry in entries[group.start : group.stop]])
                 continue
             target, matches = _branch(place, address_bits, group.keys, depth)
-            if depth == MAX_DEPTH and group.stop - group.start > MAX_PAGE_RULES:
-                for page, part in _pages(target, entries[group.start : group.stop]):
-                    chain.jump_to(page, matches)
+            if depth == MAX_DEPTH and group.stop - group.start > MAX_LEAF_RULES:
+                for leaf, part in _leaves(target, entries[group.start : group.stop]):
+                    chain.jump_to(leaf, matches)
                     keys = range(part[0].key, part[-1].key + 1)
-                    built[page] = _Chain([entry.rule for entry in part], [], depth, keys)
+                    built[leaf] = _Chain([entry.rule for entry in part], [], depth, keys)
                 continue
             chain.jump_to(target, matches)
             if target not in self._chains or self._has_changed(place, group.keys):
@@ -287,17 +287,17 @@ def _split(entries: list[_SortedRule], start: int, stop: int) -> Iterator[_Group
         start = end
 
 
-def _pages(
+def _leaves(
     branch: ChainId, entries: list[_SortedRule]
 ) -> Iterator[tuple[ChainId, list[_SortedRule]]]:
-    """Divide a branch's rules into pages, and yield the ID and the rules of each.
+    """Divide a branch's rules into leaves, and yield the ID and the rules of each.
 
-    A page is named after its position and content, so it never changes. If a rule could move
-    between two pages that are written in separate transactions, packets would miss it in between.
+    A leaf is named after its position and content, so it never changes. If a rule could move
+    between two leaves that are written in separate transactions, packets would miss it in between.
     """
     table, name = branch
-    for start in range(0, len(entries), MAX_PAGE_RULES):
-        part = entries[start : start + MAX_PAGE_RULES]
+    for start in range(0, len(entries), MAX_LEAF_RULES):
+        part = entries[start : start + MAX_LEAF_RULES]
         content = "\n".join(entry.rule[1] for entry in part)
         yield (table, chain_names.tree_chain(name, f"{start} {content}")), part
 

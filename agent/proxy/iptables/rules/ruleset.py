@@ -1,8 +1,7 @@
 """The desired iptables rules for one IP family, updated incrementally.
 
 Each Service's compiled chains are cached until the Service, its endpoints or the node change.
-Chains that don't belong to a single Service are called *shared*. They are the dispatch chains, and
-the *static* chains such as KUBE-MARK-MASQ, which don't depend on Services.
+All Services share the dispatch chains, and static ones such as KUBE-MARK-MASQ.
 """
 
 import itertools
@@ -32,7 +31,7 @@ from agent.proxy.state.topology import select
 #: If the cluster has more endpoints than this (ready or not), per-endpoint rules get no comments.
 LARGE_CLUSTER_ENDPOINTS = 1000
 #: The ``dispatch: auto`` setting switches to a tree above ``TREE_ABOVE`` Service ports, and back to
-#: a flat list at ``FLAT_BELOW`` or fewer. The gap prevents flapping.
+#: a flat list at ``FLAT_BELOW`` or fewer. The difference prevents flapping.
 TREE_ABOVE = 200
 FLAT_BELOW = 150
 
@@ -99,7 +98,7 @@ class RuleSet(DesiredRules[ServiceChains]):
         if self._layout == "auto" and wants_tree != is_tree:
             self.dispatch.use_tree(tree=wants_tree)
 
-    def abandon_tree(self) -> bool:
+    def fall_back_to_flat(self) -> bool:
         """Switch to the flat layout for good if ``auto`` chose a tree. Return whether it had."""
         if self._layout != "auto" or not self.dispatch.is_tree:
             return False
@@ -245,7 +244,7 @@ def sample_ports(node: NodeConfig) -> list[CompiledServicePort]:
     ]
 
 
-def probe_rules(ports: Iterable[CompiledServicePort]) -> dict[str, list[str]]:
+def dry_run_rules(ports: Iterable[CompiledServicePort]) -> dict[str, list[str]]:
     """Return the rules of some Service ports by table, in a form that fits into a single chain.
 
     Each jump to one of our chains is replaced with ``RETURN``.

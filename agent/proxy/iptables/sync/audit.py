@@ -1,6 +1,6 @@
 """Compare the kernel's iptables rules with the desired ones.
 
-Polls and audits both check the *entry chains*: the built-in chains that hold our jumps, the *root*
+Polls and audits both check the top-level chains: the built-in ones that hold our jumps, the root
 chains that all Services share, such as KUBE-SERVICES, and any branch that all cluster IPs share. An
 audit adds the filter table's branches, any nat chain that has lost rules, and a sample of the nat
 table's other chains, starting where the last sample ended. A full sync compares all of them.
@@ -45,12 +45,12 @@ from agent.text import unique
 _SizedChain = tuple[ChainId, Key | None, int]
 
 #: About how many rules to check between two syncs. Legacy reads the whole table each time.
-_RULES_PER_SLICE = 1000
-_RULES_PER_LEGACY_SLICE = 60_000
-#: A full sync has no reason to pause, so on nft, its slices only limit the memory.
-_RULES_PER_FULL_SLICE = 10_000
+_RULES_PER_CHUNK = 1000
+_RULES_PER_LEGACY_CHUNK = 60_000
+#: A full sync has no reason to pause, so on nft, its chunks only limit the memory.
+_RULES_PER_FULL_CHUNK = 10_000
 #: How many chains' use counts to check between two syncs.
-_COUNTS_PER_SLICE = 2000
+_COUNTS_PER_CHUNK = 2000
 _STAMP = re.compile(r'-m comment --comment "onenth write \w+"')
 
 
@@ -74,16 +74,16 @@ class Audit:
         self._rules = rules
         self._polled: dict[str, object] = {}  # each table's version at its last clean poll
         self._counted: object = None  # the nat table's revision when its use counts were right
-        self._round: Iterator[_SizedChain] | None = None  # what it has yet to check
-        self._round_generation: int | None = None  # when it began, or None if it had a gap
-        self._clean_generation: int | None = None  # the same for the last completed round
+        self._cycle: Iterator[_SizedChain] | None = None  # what it has yet to check
+        self._cycle_generation: int | None = None  # when it began, or None if a read failed
+        self._clean_generation: int | None = None  # the same for the last completed cycle
 
     def poll(self) -> list[Drift]:
-        """Check the entry chains of each table that may have changed since they were intact."""
+        """Check the top-level chains of each table that may have changed since they were intact."""
         return _check_each_table(BASE_CHAINS, self._poll_table)
 
     def _poll_table(self, table: str) -> list[Drift]:
-        chains = {chain: None for chain in self._entry_chains() if chain[0] == table}
+        chains = {chain: None for chain in self._top_level_chains() if chain[0] == table}
         version = self._kernel.version(table, [name for _, name in chains])
         if version is not None and version == self._polled.get(table):
             return []
@@ -92,23 +92,23 @@ class Audit:
         return drift
 
     def check_sample(self) -> Iterator[list[Drift]]:
-        """Check the entry chains, any that have lost rules, and the next sample.
+        """Check the top-level chains, any that have lost rules, and the next sample.
 
-        The last audit of a round also searches for strays.
+        The last audit of a cycle also searches for strays.
         """
         generation = self._kernel.generation()
         if generation is not None and generation == self._clean_generation:
             return
-        if self._round is None:
-            self._round = self._nat_chains()
-            self._round_generation = generation
+        if self._cycle is None:
+            self._cycle = self._nat_chains()
+            self._cycle_generation = generation
 
         branches = len(self._rules.dispatch.chains()) - len(DispatchChain)
         size = sample_size(branches + self._rules.own_count)
-        sample = list(itertools.islice(self._round, size))
+        sample = list(itertools.islice(self._cycle, size))
         is_last = len(sample) < size
         if is_last:
-            self._round = None
+            self._cycle = None
         revision = self._kernel.revision("nat")
         try:
             is_counted = revision is not None and revision == self._counted
@@ -117,14 +117,14 @@ class Audit:
             chains = itertools.chain(self._branches("filter"), unique(depleted + sample))
             yield from self._check(chains, finds_strays=is_last)
         except KernelError:
-            self._round_generation = None
+            self._cycle_generation = None
             raise
         self._counted = revision
         if is_last:
-            self._clean_generation = self._round_generation
+            self._clean_generation = self._cycle_generation
 
     def check_all(self) -> Iterator[list[Drift]]:
-        """Check every chain, and yield the drift in each slice."""
+        """Check every chain, and yield the drift in each chunk."""
         chains = itertools.chain(self._branches("filter"), self._nat_chains())
         return self._check(chains, finds_strays=True)
 
@@ -135,7 +135,7 @@ class Audit:
         shared = [(chain, None, len(self._rules.shared(chain))) for chain in self._rules.chains(())]
         own = self._own_chains(self._rules.services)
         others = (item for item in itertools.chain(own, shared) if item[0] in chains)
-        size = math.inf if self._kernel.is_legacy else _RULES_PER_FULL_SLICE
+        size = math.inf if self._kernel.is_legacy else _RULES_PER_FULL_CHUNK
         while part := _take(others, size):
             for table in BASE_CHAINS:
                 wrong = {item.chain for item in self._compare_table(table, part)}
@@ -194,7 +194,7 @@ class Audit:
 
     # Selecting ---------------------------------------------------------------------------
 
-    def _entry_chains(self) -> ChainOwners:
+    def _top_level_chains(self) -> ChainOwners:
         rules = self._rules
         roots = [*rules.static_ids(), *(place.value for place in DispatchChain)]
         built_in = [(jump.table, jump.source) for jump in base_jumps(rules.node)]
@@ -225,7 +225,7 @@ class Audit:
         Other programs' jumps can make up for a chain's lost rules, but not for the jumps that those
         rules made. So the other chains of the same Services are returned too.
 
-        This yields no drift after each slice, so that syncs can run. They may outdate the counts,
+        This yields no drift after each chunk, so that syncs can run. They may outdate the counts,
         so the result is only a hint.
         """
         rules = self._rules
@@ -242,7 +242,7 @@ class Audit:
         depleted = []
         uses: Mapping[str, int] = {}
         everything = itertools.chain(list(self._branches("nat")), own_chains())
-        for part in itertools.batched(everything, _COUNTS_PER_SLICE, strict=False):
+        for part in itertools.batched(everything, _COUNTS_PER_CHUNK, strict=False):
             if not (uses and self._kernel.is_legacy):  # legacy returns all of them at once
                 uses = self._kernel.use_counts("nat", [name for (_, name), _, _ in part])
             depleted += [
@@ -256,9 +256,9 @@ class Audit:
     # Comparing ---------------------------------------------------------------------------
 
     def _check(self, others: Iterator[_SizedChain], *, finds_strays: bool) -> Iterator[list[Drift]]:
-        """Compare the entry chains and ``others`` in slices."""
-        size = _RULES_PER_LEGACY_SLICE if self._kernel.is_legacy else _RULES_PER_SLICE
-        chains = self._entry_chains() | _take(others, size)
+        """Compare the top-level chains and ``others`` in chunks."""
+        size = _RULES_PER_LEGACY_CHUNK if self._kernel.is_legacy else _RULES_PER_CHUNK
+        chains = self._top_level_chains() | _take(others, size)
         while chains:
             compare = functools.partial(self._compare_table, chains=chains)
             yield _check_each_table(CANARY_TABLES, compare)

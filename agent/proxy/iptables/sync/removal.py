@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from agent.errors import RestoreError
 from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, JUMPS
-from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
+from agent.proxy.iptables.rules.chain_names import DRY_RUN_CHAIN
 from agent.proxy.iptables.rules.dispatch import ChainId
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.planner import deletion_steps, flush_steps
@@ -73,7 +73,7 @@ def is_proxy_chain(table: str, chain: str) -> bool:
     """Return whether onenth or kube-proxy creates a chain of this name."""
     if chain == chain_names.CANARY:
         return table in CANARY_TABLES
-    if chain == PROBE_CHAIN:
+    if chain == DRY_RUN_CHAIN:
         return True
     if chain in BASE_CHAINS.get(table, ()) or chain in IPVS_CHAINS.get(table, ()):
         return True

@@ -1,4 +1,4 @@
-"""Vary the *starting point* of round-robin chains: the endpoint that gets the first connection.
+"""Vary which endpoint of a round-robin chain gets the first connection.
 
 Round robin uses ``-m statistic --mode nth`` rules, whose counters reset whenever they are written.
 To avoid always favoring the same endpoint, we set their ``--packet`` offsets just before each
@@ -41,18 +41,18 @@ class StartingPoints:
         self._restarts_all = restarts_all
         self._writes = 0
 
-    def apply(self, update: TableUpdate, doubtful: Container[ChainId] = ()) -> TableUpdate:
+    def apply(self, update: TableUpdate, dirty: Container[ChainId] = ()) -> TableUpdate:
         """Return ``update`` with new starting points, without modifying the original.
 
         With ``restarts_all``, the result also rewrites round-robin chains that haven't changed.
-        ``doubtful`` chains are exempt from that, as the chains that they jump to may not exist yet.
+        ``dirty`` chains are exempt from that, as the chains that they jump to may not exist yet.
         """
         round_robins = self._rules.round_robins
         if not round_robins or update.table != "nat":
             return update
         names = {name for name, rules in update.chains.items() if rules and name in round_robins}
         if self._restarts_all:
-            names.update(name for name in self._next_group() if ("nat", name) not in doubtful)
+            names.update(name for name in self._next_group() if ("nat", name) not in dirty)
         chains = {name: self._rotate_chain(name, round_robins[name]) for name in names}
         self._writes += 1
         return msgspec.structs.replace(update, chains=update.chains | chains)

@@ -172,7 +172,7 @@ def test_a_flushed_map_is_refilled_without_an_audit(host: Host) -> None:
     agent.wait_rules("10.0.0.1", table="onenth", chain="tcp-endpoints")
 
 
-def test_a_flushed_entry_chain_is_refilled_without_an_audit(host: Host) -> None:
+def test_a_flushed_top_level_chain_is_refilled_without_an_audit(host: Host) -> None:
     """All TCP Services with one endpoint share this chain."""
     agent = start_agent(host, NFTABLES, NO_AUDITS)
     intact = agent.tables()

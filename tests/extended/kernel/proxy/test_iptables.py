@@ -22,9 +22,9 @@ from agent.linux.netlink import NetlinkSocket
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import ToolResult
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
-from agent.proxy.iptables.kernel.iptables import Iptables, probe
+from agent.proxy.iptables.kernel.iptables import Iptables, detect_features
 from agent.proxy.iptables.kernel.save_by_chain import UNREADABLE
-from agent.proxy.iptables.rules.chain_names import PROBE_CHAIN
+from agent.proxy.iptables.rules.chain_names import DRY_RUN_CHAIN
 from tests.support.netns.other_programs import InterferingRunner, restore
 from tests.support.netns.running import NamespaceRunner, installed_tool
 
@@ -215,7 +215,7 @@ def test_rule_that_the_kernel_rejects_is_an_input_error(
     assert rejection.kind is RestoreErrorKind.INPUT
     assert (lines[-1] in str(rejection)) is not iptables.is_legacy
     assert iptables.chain("filter", "ONE") == ["-j ACCEPT"]
-    assert PROBE_CHAIN not in iptables.save_all()
+    assert DRY_RUN_CHAIN not in iptables.save_all()
 
 
 @pytest.fixture
@@ -280,12 +280,14 @@ def test_probe_finds_usable_families_and_counters(tool: Tool, namespace: Namespa
     A missing counter must not affect the others, and no temporary chain may be left behind.
     """
     namespace.run(["nfacct", "add", "there"])
-    capabilities = probe(tool, runner=NamespaceRunner(namespace), counters=["there", "missing"])
+    capabilities = detect_features(
+        tool, runner=NamespaceRunner(namespace), counters=["there", "missing"]
+    )
 
     assert capabilities.missing == {}
     assert capabilities.counters == {(Family.V4, "there"), (Family.V6, "there")}
     assert set(capabilities.uncounted) == {(Family.V4, "missing"), (Family.V6, "missing")}
-    assert PROBE_CHAIN not in namespace.run([tool.command(Family.V4)[0], "iptables-save"]).stdout
+    assert DRY_RUN_CHAIN not in namespace.run([tool.command(Family.V4)[0], "iptables-save"]).stdout
 
 
 def test_probe_without_net_admin_names_the_capability(tool: Tool, namespace: Namespace) -> None:
@@ -294,7 +296,7 @@ def test_probe_without_net_admin_names_the_capability(tool: Tool, namespace: Nam
     Path(os.environ["XTABLES_LOCKFILE"]).touch()
     Path(os.environ["XTABLES_LOCKFILE"]).chmod(0o666)
     with pytest.raises(HostError, match="NET_ADMIN"):
-        probe(tool, runner=NamespaceRunner(namespace, *unprivileged))
+        detect_features(tool, runner=NamespaceRunner(namespace, *unprivileged))
 
 
 def iptables_that_times_out(namespace: Namespace, *commands: str) -> Iptables:
@@ -349,7 +351,7 @@ def test_large_legacy_table_passes_the_extension_check_unchanged(namespace: Name
 
     namespace.call(iptables.check_rules, "nat", ["-j MASQUERADE"])
 
-    assert iptables.chain("nat", PROBE_CHAIN) is None
+    assert iptables.chain("nat", DRY_RUN_CHAIN) is None
 
 
 def test_table_deleted_during_a_dump_costs_only_one_more_process(namespace: Namespace) -> None:

@@ -20,7 +20,7 @@ from agent.proxy.cluster.objects import Key
 from agent.proxy.state.node import node_info
 from agent.proxy.sync.events import NodeChanged
 from agent.proxy.sync.progress import Progress
-from agent.report.health.agent_health import HealthState, probe_routes
+from agent.report.health.agent_health import HealthState, health_routes
 from agent.report.health.node_ports import HealthCheckServer
 from agent.report.http.http_server import HttpServer
 from agent.report.metrics.catalog import Metrics
@@ -56,7 +56,7 @@ class Agent:
         )
         self.ports = HealthCheckServer(lambda: self.state.healthy, lambda _port, _reason: None)
         self.server = HttpServer(
-            "health", "127.0.0.1:0", probe_routes(self.state, Metrics([V4, V6]))
+            "health", "127.0.0.1:0", health_routes(self.state, Metrics([V4, V6]))
         )
 
     def queue(self, *families: Family) -> None:

@@ -23,7 +23,7 @@ from agent.linux import subprocess_runner
 from agent.linux.subprocess_runner import ToolResult, stderr_excerpt
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, BackendChoice, Tool
-from agent.proxy.iptables.kernel.iptables import Iptables, probe
+from agent.proxy.iptables.kernel.iptables import Iptables, detect_features
 from agent.proxy.iptables.kernel.restore_errors import classify
 
 LEGACY = Tool(Backend.LEGACY, Path("/x/xtables-legacy-multi"), "1.8.9")
@@ -262,24 +262,24 @@ ACCEPTED = (SUCCESS, SUCCESS)
 
 def test_unsupported_ip_family_is_skipped_unless_neither_works() -> None:
     unsupported = ToolResult(3, "", "ip6tables: can't initialize: Address family not supported\n")
-    capabilities = probe(NFT, runner=FakeRunner(LISTED, *ACCEPTED, unsupported))
+    capabilities = detect_features(NFT, runner=FakeRunner(LISTED, *ACCEPTED, unsupported))
 
     assert capabilities.missing.keys() == {Family.V6}
     assert "Address family not supported" in capabilities.missing[Family.V6]
     with pytest.raises(HostError, match="does not work for IPv4 or IPv6"):
-        probe(NFT, runner=FakeRunner(unsupported, unsupported))
+        detect_features(NFT, runner=FakeRunner(unsupported, unsupported))
 
 
 def test_a_kernel_that_cannot_balance_connections_is_refused() -> None:
     no_match = ToolResult(2, "", "Couldn't load match `statistic'\n")
     with pytest.raises(HostError, match="-m statistic"):
-        probe(LEGACY, runner=FakeRunner(*2 * [LISTED, no_match, no_match]))
+        detect_features(LEGACY, runner=FakeRunner(*2 * [LISTED, no_match, no_match]))
 
 
 def test_probing_does_not_rewrite_the_nat_table() -> None:
     """On legacy, that would delay every restart by seconds if the table is large."""
     runner = FakeRunner(*2 * [LISTED, *ACCEPTED])
-    probe(LEGACY, runner=runner, counters=["c"])
+    detect_features(LEGACY, runner=runner, counters=["c"])
 
     lines = [line for _, stdin in runner.calls for line in stdin.splitlines()]
     assert {line for line in lines if line.startswith("*")} == {"*filter"}
@@ -288,7 +288,7 @@ def test_probing_does_not_rewrite_the_nat_table() -> None:
 def test_one_trial_per_family_proves_all_features() -> None:
     runner = FakeRunner(*2 * [LISTED, *ACCEPTED])
 
-    capabilities = probe(NFT, runner=runner, counters=["a", "b"])
+    capabilities = detect_features(NFT, runner=runner, counters=["a", "b"])
 
     assert (len(capabilities.counters), len(runner.calls)) == (4, 6)
 
@@ -300,7 +300,7 @@ def test_counter_is_not_used_if_its_probe_fails() -> None:
     """
     no_match = ToolResult(2, "", "Couldn't load match `nfacct'\n")
     runner = FakeRunner(LISTED, no_match, *ACCEPTED, no_match, LISTED, *ACCEPTED)
-    capabilities = probe(LEGACY, runner=runner, counters=["c"])
+    capabilities = detect_features(LEGACY, runner=runner, counters=["c"])
 
     assert capabilities.counters == {(Family.V6, "c")}
     assert "nfacct" in capabilities.uncounted[Family.V4, "c"]
@@ -329,7 +329,7 @@ def test_a_shortage_is_not_mistaken_for_a_missing_feature(
     before: tuple[ToolResult, ...], shortage: ToolResult | Exception
 ) -> None:
     with pytest.raises(KernelError) as caught:
-        probe(LEGACY, runner=FakeRunner(*before, shortage), counters=["c"])
+        detect_features(LEGACY, runner=FakeRunner(*before, shortage), counters=["c"])
 
     assert caught.value.is_transient
 

@@ -253,7 +253,7 @@ def test_syncs_can_run_while_the_use_counts_are_checked(
     monkeypatch: pytest.MonkeyPatch, *, is_legacy: bool
 ) -> None:
     """They cause no false drift, and don't hide a flush of a chain that the sample leaves out."""
-    monkeypatch.setattr("agent.proxy.iptables.sync.audit._COUNTS_PER_SLICE", 20)
+    monkeypatch.setattr("agent.proxy.iptables.sync.audit._COUNTS_PER_CHUNK", 20)
     node = IptablesNode(150)
     node.put("web", 200, "10.0.0.1")
     node.sync()

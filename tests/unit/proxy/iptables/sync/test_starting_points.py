@@ -119,6 +119,6 @@ def test_the_chain_of_a_removed_service_is_not_written_again() -> None:
 def test_a_chain_that_is_yet_to_be_written_is_not_written_early() -> None:
     """The endpoint chains that it jumps to may not exist."""
     rules = rules_for(STORE)
-    update = StartingPoints(rules, restarts_all=True).apply(UNRELATED, doubtful={("nat", WEB)})
+    update = StartingPoints(rules, restarts_all=True).apply(UNRELATED, dirty={("nat", WEB)})
 
     assert update.chains.keys() - UNRELATED.chains.keys() == rules.round_robins.keys() - {WEB}
