@@ -15,7 +15,7 @@ from agent.proxy.installed_rules import InstalledRules
 from agent.proxy.mode import ProxyMode
 from agent.proxy.state.model import (
     FAILOVER_TABLE,
-    GUARD_TABLE,
+    LOOPBACK_TABLE,
     NFTABLES_MODE_TABLE,
     TRACE_TABLE,
     Proxy,
@@ -90,12 +90,12 @@ def _require_any_programs(modes: Iterable[ProxyMode]) -> None:
 
 
 def find_kept_guard(*, dry_run: bool) -> CleanupResult:
-    """Report nftables mode's guard table, if it stays after onenth's other tables are deleted."""
-    # Deleting the main table writes the guard table. A dry run does neither.
-    tables = [GUARD_TABLE, NFTABLES_MODE_TABLE] if dry_run else [GUARD_TABLE]
+    """Report nftables mode's loopback table, if it outlasts onenth's other tables."""
+    # Deleting the main table writes the loopback table. A dry run does neither.
+    tables = [LOOPBACK_TABLE, NFTABLES_MODE_TABLE] if dry_run else [LOOPBACK_TABLE]
     with contextlib.suppress(KernelError):  # the removals have already reported the failure
         if routes_localnet() and any(has_table(Family.V4, table) for table in tables):
-            return CleanupResult(Family.V4.value, kept_guard=f"nftables table ip {GUARD_TABLE}")
+            return CleanupResult(Family.V4.value, kept_guard=f"nftables table ip {LOOPBACK_TABLE}")
     return CleanupResult(Family.V4.value)
 
 

@@ -11,7 +11,7 @@ from agent.linux.nftables_netlink import active_table_handle, has_table
 from agent.linux.subprocess_runner import Runner
 from agent.linux.sysctl import routes_localnet
 from agent.nftables.kernel import calico, program
-from agent.nftables.kernel.guard_table import rewrite_guard, write_guard_table
+from agent.nftables.kernel.loopback_table import rewrite_guard, write_loopback_table
 from agent.nftables.rules.chains import (
     CLUSTER_IPS,
     NODE_PORTS,
@@ -22,7 +22,7 @@ from agent.nftables.rules.chains import (
     loopback_guard,
 )
 from agent.proxy.installed_rules import InstalledServices
-from agent.proxy.state.model import GUARD_TABLE, KUBE_PROXY_TABLE, Proxy
+from agent.proxy.state.model import KUBE_PROXY_TABLE, LOOPBACK_TABLE, Proxy
 from agent.proxy.sync.takeover import CleanupResult, Leftover, LeftoverList
 
 #: The proxy that writes each table.
@@ -93,24 +93,24 @@ class NftablesRules:
         return set(_ENDPOINT_IP.findall(canonical_addresses("".join(tables))))
 
     def has_loopback_guard(self) -> bool:
-        """Return whether the guard table or the main one is active and has the guard's chains."""
+        """Return whether the loopback or main table is active and has the guard's chains."""
         chains = loopback_guard()
         return any(
             nftables_netlink.has_active_rules(Family.V4, table)
             and all(nftables_netlink.rule_expressions(Family.V4, table, name) for name in chains)
-            for table in (GUARD_TABLE, TABLE)
+            for table in (LOOPBACK_TABLE, TABLE)
         )
 
     def update_loopback_guard(self) -> None:
-        """Rewrite the guard in the guard table and in the main one, where they exist."""
-        for table in (GUARD_TABLE, TABLE):
+        """Rewrite the guard in the loopback table and in the main one, where they exist."""
+        for table in (LOOPBACK_TABLE, TABLE):
             if has_table(Family.V4, table):
                 rewrite_guard(self._runner, table)
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
-        """Yield the existing tables of ``proxies``, treating the Calico marker as onenth's."""
+        """Yield the existing tables of ``proxies``, treating the Calico placeholder as onenth's."""
         owners = dict(_PROXIES)
-        if calico.is_marker(family):
+        if calico.is_placeholder(family):
             owners[KUBE_PROXY_TABLE] = Proxy.ONENTH
         for name, proxy in owners.items():
             if proxy in proxies and has_table(family, name):
@@ -120,11 +120,11 @@ class NftablesRules:
     def cleanup(self, *, backend: str | None, dry_run: bool) -> list[CleanupResult]:
         """Delete onenth's tables, and return one result per IP family.
 
-        The guard table is kept while ``route_localnet`` is enabled. Setting ``backend`` asks to
+        The loopback table is kept while ``route_localnet`` is enabled. Setting ``backend`` asks to
         clean up only one iptables backend (``legacy`` or ``nft``), so in that case this method does
         nothing and returns an empty list.
         """
-        names = (*_PROXIES, GUARD_TABLE)  # looking them up raises if a privilege is missing
+        names = (*_PROXIES, LOOPBACK_TABLE)  # looking them up raises if a privilege is missing
         if backend or not any(has_table(family, name) for family in Family for name in names):
             return []
         results = []
@@ -135,17 +135,17 @@ class NftablesRules:
 
     def _removable_tables(self, family: Family) -> Iterator[Leftover]:
         yield from self.leftovers(family, {Proxy.ONENTH})
-        if has_table(family, GUARD_TABLE) and not routes_localnet():
-            remove = functools.partial(self._delete_table, family, GUARD_TABLE)
-            yield Leftover(f"nftables table ip {GUARD_TABLE}", remove)
+        if has_table(family, LOOPBACK_TABLE) and not routes_localnet():
+            remove = functools.partial(self._delete_table, family, LOOPBACK_TABLE)
+            yield Leftover(f"nftables table ip {LOOPBACK_TABLE}", remove)
 
     def _delete_table(self, family: Family, name: str) -> None:
-        """Delete a table, first writing the guard table if 127.0.0.0/8 would be left exposed."""
-        if name == KUBE_PROXY_TABLE and calico.needs_marker(family):
+        """Delete a table, first writing the loopback table if 127.0.0.0/8 would be left exposed."""
+        if name == KUBE_PROXY_TABLE and calico.needs_placeholder(family):
             calico.warn_of_deletion(family)
         if (family, name) == (Family.V4, TABLE) and routes_localnet():
             try:
-                write_guard_table(self._runner)
+                write_loopback_table(self._runner)
             except ToolMissingError as error:
                 raise LeftoverError(f"cannot delete table ip {TABLE}: {error}") from error
         nftables_netlink.delete_table(family, name)

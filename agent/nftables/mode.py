@@ -1,8 +1,8 @@
 """The nftables implementation of ``ProxyMode``, which documents each method's contract.
 
-Besides the main ``onenth`` table, this mode can own two small tables. The *guard table* keeps other
-hosts from reaching 127.0.0.0/8 while the ``route_localnet`` sysctl is enabled. The other is the
-marker for Calico (see ``kernel.calico``).
+Besides the main ``onenth`` table, this mode can own two small tables. ``onenth-loopback`` keeps
+other hosts from reaching 127.0.0.0/8 while the ``route_localnet`` sysctl is enabled. The other is
+the placeholder for Calico (see ``kernel.calico``).
 """
 
 import functools
@@ -18,9 +18,9 @@ from agent.linux.nftables_netlink import NO_NFTABLES_MESSAGE, is_missing, read_c
 from agent.linux.ruleset import RulesetPoller
 from agent.linux.subprocess_runner import Runner
 from agent.nftables.kernel import calico, program
-from agent.nftables.kernel.guard_table import write_guard_table
+from agent.nftables.kernel.loopback_table import write_loopback_table
 from agent.nftables.rules.chains import TABLE
-from agent.nftables.rules.table_content import DesiredTable, probe_commands
+from agent.nftables.rules.table_content import DesiredTable, dry_run_commands
 from agent.nftables.sync.syncer import NftablesSyncer
 from agent.proxy.mode import Capabilities
 from agent.proxy.state.model import COUNTER_INVALID, NodeConfig
@@ -72,7 +72,7 @@ class NftablesMode:
         missing: dict[Family, str] = {}
         for family in Family:
             try:
-                commands = probe_commands(NodeConfig(family, ""))
+                commands = dry_run_commands(NodeConfig(family, ""))
                 nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
             except RestoreError as error:
                 if error.is_transient:
@@ -92,7 +92,7 @@ class NftablesMode:
 
     def write_loopback_guard(self) -> None:
         """Write the table that drops packets from other hosts to 127.0.0.0/8."""
-        write_guard_table(self._runner)
+        write_loopback_table(self._runner)
 
     def kernel_facts(self, _family: Family, facts: KernelFacts) -> KernelFacts:
         """Return ``facts`` unchanged, as this mode's rules use no optional kernel features."""
@@ -103,11 +103,15 @@ class NftablesMode:
     ) -> NftablesSyncer:
         """Create the syncer for ``node.family``."""
         kernel = program.Nft(node.family, runner, ruleset)
-        keeps_marker = calico.needs_marker(node.family)
-        if keeps_marker:
+        keeps_placeholder = calico.needs_placeholder(node.family)
+        if keeps_placeholder:
             calico.warn_of_reboot(node.family)
         return NftablesSyncer(
-            DesiredTable(node), kernel, time.monotonic, measure=measure, keeps_marker=keeps_marker
+            DesiredTable(node),
+            kernel,
+            time.monotonic,
+            measure=measure,
+            keeps_placeholder=keeps_placeholder,
         )
 
     def packet_counters(self, families: Sequence[Family]) -> dict[str, Callable[[], float | None]]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from agent import logs
-from agent.nftables.rules.map_numbers import PORTS_PER_MAP
+from agent.nftables.rules.map_shards import PORTS_PER_MAP
 from agent.proxy.config.settings import MODE_ALGORITHMS
 from agent.proxy.iptables.kernel.backend_choice import Backend
 from agent.proxy.state.algorithms import AlgorithmPolicy

@@ -2,18 +2,18 @@
 
 A new connection to a Service takes two map lookups:
 
-1. The verdict map ``services`` (or ``node-ports``) sends the packet to an *entry chain*, based on
+1. The verdict map ``services`` (or ``node-ports``) sends the packet to an entry chain, based on
    its destination IP, protocol and port.
-2. The entry chain draws a random number, looks up the destination and that number in an *endpoint
-   map* such as ``tcp-endpoints``, and DNATs to the result. The map lists each destination's
-   endpoints in numbered *slots*, starting at 0: ``10.96.0.10 . 80 . 0 : 10.244.1.5 . 8080``. Each
+2. The entry chain draws a random number, looks up the destination and that number in an endpoint
+   map such as ``tcp-endpoints``, and DNATs to the result. The map lists each destination's
+   endpoints in numbered slots, starting at 0: ``10.96.0.10 . 80 . 0 : 10.244.1.5 . 8080``. Each
    element also counts its connections, which ``nft list map`` shows.
 
 An entry chain doesn't mention any Service, so Services with the same number of endpoints can share
 one. Round robin is an exception, because it takes the slot number from a counter that is part of
 the rule. A map that many chains use is slow to write, so ports with many endpoints, which could
 need any number of different chains, are another. Each of these ports has its own entry chains, and
-they are spread over several *numbered maps* (see ``map_numbers``).
+their endpoint maps are sharded (see ``map_shards``).
 
 TCP, UDP and SCTP need separate endpoint maps. A map declares its port field with a protocol, as in
 ``tcp dport``, and nft then restricts every rule that DNATs with that map to that protocol.
@@ -45,7 +45,7 @@ from agent.proxy.state.model import (
 TABLE = NFTABLES_MODE_TABLE
 #: An empty, unhooked chain that onenth keeps in kube-proxy's table, because Calico auto-detects
 #: nftables by looking for a chain there (see ``agent.nftables.kernel.calico``).
-CALICO_MARKER = "onenth-marker-for-calico"
+CALICO_PLACEHOLDER = "onenth-marker-for-calico"
 #: The first slot for this node's endpoints. No Service can have enough cluster-wide endpoints to
 #: reach it, so the two slot ranges can't overlap.
 FIRST_LOCAL_SLOT = MAX_SERVICE_ENDPOINTS
@@ -80,7 +80,7 @@ _CHAIN_WITH_ALGORITHM = re.compile(rf"(?:[^/]*/){{4}}({'|'.join(Algorithm)})")
 
 
 def port_id(port: ServicePort) -> str:
-    """Return ``NAMESPACE/NAME/PROTOCOL/PORT_NAME``, used in naming a port's own chains and sets."""
+    """Return ``NAMESPACE/NAME/PROTOCOL/PORT_NAME``, for the names of a port's chains and sets."""
     return f"{port.service}/{port.protocol}/{port.port_name}"
 
 
@@ -190,7 +190,7 @@ class EntryChain(NamedTuple):
             with ``internalTrafficPolicy: Local``.
         local_endpoints: The number of endpoints on this node, or 0 if no Local policy applies.
         owner: If the chain isn't shared, the ``port_id`` of the Service port that uses it.
-        map_number: If the chain isn't shared, the number in the endpoint map's name.
+        shard: If the chain isn't shared, the number in the endpoint map's name.
         algorithm: Random or, if the chain isn't shared, round robin.
     """
 
@@ -200,7 +200,7 @@ class EntryChain(NamedTuple):
     endpoints: int
     local_endpoints: int = 0
     owner: str = ""
-    map_number: int | None = None
+    shard: int | None = None
     algorithm: Algorithm = Algorithm.RANDOM
 
     @property
@@ -211,12 +211,12 @@ class EntryChain(NamedTuple):
         name = f"{self.protocol}-{prefix}{self.kind}-{self.endpoints}{local}"
         if not self.owner:
             return name
-        return with_algorithm(f"{name}-map-{self.map_number}-{self.owner}", self.algorithm)
+        return with_algorithm(f"{name}-map-{self.shard}-{self.owner}", self.algorithm)
 
     @property
     def map_name(self) -> str:
         """The name of the endpoint map that the chain's DNAT rules use."""
-        return endpoint_map(self.protocol, node_port=self.node_port, number=self.map_number)
+        return endpoint_map(self.protocol, node_port=self.node_port, number=self.shard)
 
     def rules(self, node: NodeConfig) -> tuple[str, ...]:
         """Return the rules that mark a packet for masquerading where needed, and DNAT it.

@@ -2,9 +2,9 @@
 
 Most Services only need elements in the verdict maps and endpoint maps that ``chains`` describes.
 
-A Service port gets its *own chains* instead, with a rule per endpoint, if it has any of these:
+A Service port gets dedicated chains instead, with a rule per endpoint, if it has any of these:
 
-- Session affinity. Each endpoint then also has an *affinity set* of client IPs, which time out.
+- Session affinity. Each endpoint then also has a set of client IPs, which time out.
 - Many IPs. An endpoint map repeats the endpoints for every IP, so it would grow with the product of
   IPs and endpoints rather than with their sum.
 - The source-hash algorithm (see ``source_hash``).
@@ -40,7 +40,7 @@ Shared = EntryChain | str | tuple[str, str]
 #: their entry chains. That limits the chains that use a common endpoint map to about 300.
 MAX_SHARED_ENDPOINTS = 64
 MAX_SHARED_LOCAL_ENDPOINTS = 2
-#: A port with more IPs than this, counting the cluster IP, gets its own chains.
+#: A port with more IPs than this, counting the cluster IP, gets dedicated chains.
 MAX_MAPPED_ADDRESSES = 4
 #: How long a port stays in ``AFFINITY_OVERFLOWS`` after one of its sets has refused a client.
 _OVERFLOW_SECONDS = 300
@@ -52,7 +52,7 @@ class ServiceContent(msgspec.Struct, gc=False):
     Attributes:
         elements: ``{map name: {key: value}}``, in nft syntax.
         shared: The objects it needs that other Services may need too.
-        chains: The rules of its own chains, by chain name. Jump targets come before their users.
+        chains: The rules of dedicated chains, by chain name. Jump targets come before their users.
         clients: The timeout of each affinity set in seconds, by set name.
         sticky_ports: The name of each port that has affinity sets, by its ``port_number``.
         slots: The slot assignments, keyed by ``(port name, protocol, algorithm)``.
@@ -100,7 +100,7 @@ def _slot(endpoint: Endpoint) -> str:
     return f"{endpoint.ip} . {endpoint.port}"
 
 
-def _has_own_chains(port: ServicePort) -> bool:
+def _has_dedicated_chains(port: ServicePort) -> bool:
     """Return whether a port gets a rule per endpoint instead of elements in an endpoint map."""
     if port.algorithm is Algorithm.ROUND_ROBIN and port.external_local:
         # Rules that look up an endpoint map are slow to write, and this port would need up to four
@@ -113,12 +113,12 @@ def _has_own_chains(port: ServicePort) -> bool:
     return port.algorithm is Algorithm.SOURCE_HASH or bool(port.affinity_seconds) or has_many_ips
 
 
-def numbered_map_ports(ports: Iterable[tuple[ServicePort, Selection]]) -> list[str]:
-    """Return the ``port_id`` of each port that gets its own entry chains and a numbered map."""
+def sharded_ports(ports: Iterable[tuple[ServicePort, Selection]]) -> list[str]:
+    """Return the ``port_id`` of each port that gets its own entry chains and a sharded map."""
     return [
         chains.port_id(port)
         for port, selection in ports
-        if not _has_own_chains(port) and not _shares_entry_chains(port, selection)
+        if not _has_dedicated_chains(port) and not _shares_entry_chains(port, selection)
     ]
 
 
@@ -148,9 +148,9 @@ def _port_slots(
 
     # A round-robin rule has a counter that selects the next slot. Rewriting the rule resets the
     # counter, so frequent changes would favor the endpoint in the first slot. To avoid that, rotate
-    # the slots on every rewrite. A port with its own chains is rewritten on any endpoint change; a
-    # port that uses an endpoint map, only when the number of endpoints changes.
-    if _has_own_chains(port):
+    # the slots on every rewrite. A port with dedicated chains is rewritten on any endpoint change;
+    # a port that uses an endpoint map, only when the number of endpoints changes.
+    if _has_dedicated_chains(port):
         keeps_counters = (cluster, local) == before
     else:
         keeps_counters = (len(cluster), len(local)) == (len(before[0]), len(before[1]))
@@ -164,7 +164,7 @@ def compile_service(
     node: NodeConfig,
     before: ServiceContent | None,
     *,
-    map_numbers: Mapping[str, int],
+    shards: Mapping[str, int],
     write: int,
 ) -> ServiceContent:
     """Compile all ports of one Service.
@@ -174,7 +174,7 @@ def compile_service(
         node: This node's configuration.
         before: The Service's previous content, so that endpoints can keep their slots. With None,
             slots are assigned from scratch.
-        map_numbers: Which endpoint map to use for each of the ``numbered_map_ports``.
+        shards: Which endpoint map to use for each of the ``sharded_ports``.
         write: A seed for choosing the endpoint at which round robin starts. It should differ each
             time the Service's rules are rewritten.
     """
@@ -184,8 +184,8 @@ def compile_service(
         old_slots = before.slots.get(name, _NO_SLOTS) if before else _NO_SLOTS
         slots = _port_slots(port, selection, node, before=old_slots, write=write)
         content.slots[name] = slots
-        number = map_numbers.get(chains.port_id(port))
-        _PortCompiler(port, selection, node, content=content, slots=slots, map_number=number).run()
+        number = shards.get(chains.port_id(port))
+        _PortCompiler(port, selection, node, content=content, slots=slots, shard=number).run()
 
     if restricted := [port for port, _ in ports if port.load_balancer_ips and port.source_ranges]:
         content.chains[_source_ranges_chain(restricted[0])] = (
@@ -225,7 +225,7 @@ class _PortCompiler:
         *,
         content: ServiceContent,
         slots: PortSlots,
-        map_number: int | None,
+        shard: int | None,
     ) -> None:
         self.port = port
         self.selection = selection
@@ -235,15 +235,15 @@ class _PortCompiler:
         usable = selection.usable
         self.serves_internal = usable and bool(self.local if port.internal_local else self.cluster)
         self.serves_external = usable and bool(self.local or not port.external_local)
-        self.has_own_chains = _has_own_chains(port)
-        self.map_number = map_number
+        self.has_dedicated_chains = _has_dedicated_chains(port)
+        self.shard = shard
         self.id = chains.port_id(port)
 
     def run(self) -> None:
         port = self.port
         content = self.content
-        if self.has_own_chains and self.selection.usable:
-            self._add_own_chains()
+        if self.has_dedicated_chains and self.selection.usable:
+            self._add_dedicated_chains()
 
         if port.cluster_ip:
             content.shared.add((chains.CLUSTER_IPS, port.cluster_ip))
@@ -303,7 +303,7 @@ class _PortCompiler:
         port = self.port
         node_port = not address
         verdicts = chains.SERVICES if address else chains.NODE_PORTS
-        if self.has_own_chains:
+        if self.has_dedicated_chains:
             self._put(verdicts, self._key(address), f"goto {self._own_entry(kind)}")
             return
 
@@ -316,8 +316,8 @@ class _PortCompiler:
             node_port=node_port,
             endpoints=len(endpoints),
             local_endpoints=len(here),
-            owner="" if self.map_number is None else self.id,
-            map_number=self.map_number,
+            owner="" if self.shard is None else self.id,
+            shard=self.shard,
             algorithm=port.algorithm,
         )
         self.content.shared.add(chain)
@@ -332,9 +332,9 @@ class _PortCompiler:
         for number, endpoint in enumerate(here, chains.FIRST_LOCAL_SLOT):
             elements[f"{destination} . {number}"] = endpoint
 
-    # Ports with their own chains
+    # Ports with dedicated chains
 
-    def _add_own_chains(self) -> None:
+    def _add_dedicated_chains(self) -> None:
         """Add the chains that select a cluster-wide ("everywhere") or local ("here") endpoint."""
         for policy, slots in (("everywhere", self.cluster), ("here", self.local)):
             if slots:

@@ -1,13 +1,13 @@
 """The desired content of onenth's nftables table, and the nft(8) commands that write it.
 
-``DesiredTable.changes`` generates a partial sync: the difference from the *accepted* content, which
-is what was last applied to the kernel. ``DesiredTable.full_sync_commands`` overwrites whatever the
-table contains. Either result is meant to be applied as one transaction. Neither recreates the
-table, so both preserve its counter of conntrack-invalid packets. They also preserve the client IPs
-recorded for session affinity, unless the Service's affinity timeout was lowered.
+``DesiredTable.changes`` generates a partial sync: the difference from what was last applied to the
+kernel. ``DesiredTable.full_sync_commands`` overwrites whatever the table contains. Either result is
+meant to be applied as one transaction. Neither recreates the table, so both preserve its counter of
+conntrack-invalid packets. They also preserve the client IPs recorded for session affinity, unless
+the Service's affinity timeout was lowered.
 
-Objects that several Services may need, such as common chains, are called *shared*. They are
-reference counted, and deleted along with their last user.
+Objects that Services can share, such as entry chains, are reference counted, and deleted along with
+their last user.
 """
 
 import itertools
@@ -20,12 +20,12 @@ from agent.addresses import is_loopback
 from agent.linux.nft.chain import NftChain
 from agent.nftables.rules import chains
 from agent.nftables.rules.chains import TABLE, EntryChain, base_chains, declarations
-from agent.nftables.rules.map_numbers import MapNumbers
+from agent.nftables.rules.map_shards import MapShards
 from agent.nftables.rules.service_content import (
     ServiceContent,
     Shared,
     compile_service,
-    numbered_map_ports,
+    sharded_ports,
 )
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.desired_rules import DesiredRules
@@ -43,7 +43,7 @@ class TableContent:
         elements: ``{set or map name: {key: value}}``, in nft syntax. In a set, the values are "".
         chains: The chains by name. Jump targets come before their users.
         sets: The names of the sets and maps that exist only while a Service uses them: session
-            affinity sets and numbered endpoint maps.
+            affinity sets and sharded endpoint maps.
     """
 
     def __init__(self, sets: Iterable[str] = ()) -> None:
@@ -79,12 +79,12 @@ class DesiredTable(DesiredRules[ServiceContent]):
     def __init__(self, node: NodeConfig) -> None:
         super().__init__(node)
         self._map_sizes = Counter[str]()  # how many elements the Services have in each set or map
-        self._map_numbers = MapNumbers()
+        self._shards = MapShards()
         self._size = 0  # total rules and elements of all Services, including shared objects
         self._restarts = 0  # how often ``restart_round_robins`` has been called
         self._shared: Counter[Shared] = Counter()
         #: For each Service that has changed since the last sync, its content as of that sync.
-        self._accepted: dict[Key, ServiceContent] = {}
+        self._applied: dict[Key, ServiceContent] = {}
         # For each shared object of a changed Service, whether it existed after the last sync.
         self._was_used: dict[Shared, bool] = {}
 
@@ -118,21 +118,21 @@ class DesiredTable(DesiredRules[ServiceContent]):
 
         before = self.services.pop(key, None)
         selected = self._select(key, by_port)
-        map_numbers = self._map_numbers.assign(str(key), numbered_map_ports(selected))
+        shards = self._shards.assign(str(key), sharded_ports(selected))
         content = None
         if selected:
             content = compile_service(
                 selected,
                 self.node,
                 before if keeps_slots else None,
-                map_numbers=map_numbers,
+                shards=shards,
                 write=record.generation + self._restarts,
             )
             self.services[key] = content
 
         if content == before:
             return
-        self._accepted.setdefault(key, before or _NO_CONTENT)
+        self._applied.setdefault(key, before or _NO_CONTENT)
         self._update_counts(before or _NO_CONTENT, -1)
         self._update_counts(content or _NO_CONTENT, 1)
 
@@ -164,11 +164,11 @@ class DesiredTable(DesiredRules[ServiceContent]):
     @property
     def pending(self) -> Collection[Key]:
         """The Services whose content has changed since the last ``accept``."""
-        return self._accepted.keys()
+        return self._applied.keys()
 
     def accept(self) -> None:
         """Record a successful sync, making the current content the baseline for ``changes``."""
-        self._accepted.clear()
+        self._applied.clear()
         self._was_used.clear()
 
     def content(self, services: Iterable[Key] | None = None) -> TableContent:
@@ -240,11 +240,11 @@ class DesiredTable(DesiredRules[ServiceContent]):
         return commands.text()
 
     def changed_content(self) -> tuple[TableContent, TableContent]:
-        """Return ``(accepted, desired)`` content for the changed Services and shared objects."""
+        """Return ``(applied, desired)`` content for the changed Services and shared objects."""
         old = TableContent()
         new = TableContent()
-        for key, accepted in self._accepted.items():
-            old.add(accepted)
+        for key, applied in self._applied.items():
+            old.add(applied)
             new.add(self.services.get(key, _NO_CONTENT))
 
         changed = [item for item, used in self._was_used.items() if used != (item in self._shared)]
@@ -253,7 +253,7 @@ class DesiredTable(DesiredRules[ServiceContent]):
         return old, new
 
     def changes(self) -> str:
-        """Return the commands that turn the accepted content into the desired one, or ""."""
+        """Return the commands that turn the applied content into the desired one, or ""."""
         old, new = self.changed_content()
         commands = Commands(self.node)
         for name, elements in old.elements.items():
@@ -272,19 +272,19 @@ class DesiredTable(DesiredRules[ServiceContent]):
 
         These sets must be flushed, or their existing clients would keep the longer timeout.
         """
-        for key, accepted in self._accepted.items():
+        for key, applied in self._applied.items():
             desired = self.services.get(key, _NO_CONTENT).clients
-            for name, seconds in accepted.clients.items():
+            for name, seconds in applied.clients.items():
                 if desired.get(name, seconds) < seconds:
                     yield name
 
     # Statistics
 
     def shared_rule_counts(self) -> dict[str, int]:
-        """Return the number of rules in each fixed chain, and in each shared entry chain."""
+        """Return the number of rules in each static chain, and in each shared entry chain."""
         entries = [item for item in self._shared if isinstance(item, EntryChain) and not item.owner]
-        fixed = {name: len(chain.rules) for name, chain in base_chains(self.node).items()}
-        return fixed | {chain.name: self._shared_size(chain) for chain in entries}
+        static = {name: len(chain.rules) for name, chain in base_chains(self.node).items()}
+        return static | {chain.name: self._shared_size(chain) for chain in entries}
 
     def own_rule_counts(self, service: Key) -> dict[str, int]:
         """Return the number of rules in each chain that only this Service uses."""
@@ -389,7 +389,7 @@ class Commands:
         self._lines += [f"delete set {self.table} {name}" for name in sorted(names)]
 
 
-def probe_commands(node: NodeConfig) -> str:
+def dry_run_commands(node: NodeConfig) -> str:
     """Return nft commands for a table with no Services, plus a sample load-balancing chain."""
     chain = EntryChain("local", "tcp", node_port=False, endpoints=2, local_endpoints=1)
     name = f"{node.family.nft_name} {TABLE} {chain.name}"

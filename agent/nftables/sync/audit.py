@@ -1,7 +1,7 @@
 """Compare onenth's nftables table with the content that was last written to it.
 
-Polls check the outline of the fixed and shared chains, and that no fixed set or map has been
-flushed. Audits look for a flush of any other chain or map, and end each round by counting rules and
+Polls check the outline of the static and shared chains, and that no static set or map has been
+flushed. Audits look for a flush of any other chain or map, and end each cycle by counting rules and
 elements. After a foreign commit, they also compare the content, as ``onenth verify`` does.
 
 Elements are looked up over netlink, which never reads the clients of session affinity. Rules are
@@ -47,7 +47,7 @@ class Audit(TableChecks):
         self._rules = rules
         self._clock = clock
         self._table = f"{rules.node.family.nft_name} {TABLE}"
-        self._fixed_chains: dict[str, ChainOutline] = {}  # just after they were written
+        self._static_chains: dict[str, ChainOutline] = {}  # just after they were written
         #: For each running listing, the chains and sets that syncs have changed since it started.
         #: A full sync removes the entry.
         self._rewritten: dict[object, set[str]] = {}
@@ -65,12 +65,12 @@ class Audit(TableChecks):
             for part in self._rules.changed_content():
                 names.update(part.chains, part.sets)
 
-    def record_fixed_chains(self, names: Iterable[str]) -> None:
-        """Note the rule handles of fixed chains that were just written. Any rewrite changes them.
+    def record_static_chains(self, names: Iterable[str]) -> None:
+        """Note the rule handles of static chains that were just written. Any rewrite changes them.
 
         Counts alone wouldn't show a second agent, or a saved copy that is loaded into the table.
         """
-        self._fixed_chains |= self._kernel.outline(names).chains
+        self._static_chains |= self._kernel.outline(names).chains
 
     def check_all(self) -> Iterator[list[Drift] | None]:
         """Compare every rule and element, and yield None while waiting for the listing."""
@@ -100,7 +100,7 @@ class Audit(TableChecks):
         started, seconds_before = self._clock(), self._seconds_reading
         try:
             yield from self._compare_elements()
-            with contextlib.suppress(KernelError):  # a later round tries again
+            with contextlib.suppress(KernelError):  # a later cycle tries again
                 if (yield from self._compare_rules()):
                     self._intact_at = commits
         finally:
@@ -161,8 +161,8 @@ class Audit(TableChecks):
         if drift and drift[0].chain is None:
             return drift
 
-        rewritten = outline.chains.items() - self._fixed_chains.items()
-        changed = sorted(name for name, _ in rewritten if name in self._fixed_chains)
+        rewritten = outline.chains.items() - self._static_chains.items()
+        changed = sorted(name for name, _ in rewritten if name in self._static_chains)
         changed += filter(self._is_flushed, declarations(self._rules.node.family))
         return unique(drift + [Drift(self._table, name, "changed") for name in changed])
 

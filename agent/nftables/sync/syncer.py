@@ -3,8 +3,9 @@
 A partial sync writes the difference from the last successful sync, and a full sync replaces the
 table's entire content. Both normally take a single transaction.
 
-If that is too large or too slow, the update is split into steps (see ``steps.py``). Flushing the
-table would then interrupt traffic, so a full sync lists the table and writes only the difference.
+If that is too large or too slow, the update is split into operations (see ``planner.py``). Flushing
+the table would then interrupt traffic, so a full sync lists the table and writes only the
+difference.
 """
 
 import contextlib
@@ -12,11 +13,16 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from agent.errors import RestoreError, RestoreErrorKind
-from agent.nftables.rules.chains import CALICO_MARKER, TABLE, base_chains
-from agent.nftables.rules.table_content import Commands, DesiredTable, TableContent, probe_commands
+from agent.nftables.rules.chains import CALICO_PLACEHOLDER, TABLE, base_chains
+from agent.nftables.rules.table_content import (
+    Commands,
+    DesiredTable,
+    TableContent,
+    dry_run_commands,
+)
 from agent.nftables.sync.audit import Audit
 from agent.nftables.sync.kernel_interface import NftablesKernel
-from agent.nftables.sync.steps import StepPlanner, listed_content, nft_step, skeleton
+from agent.nftables.sync.planner import UpdatePlanner, listed_content, nft_operation, skeleton
 from agent.proxy.cluster.objects import Key
 from agent.proxy.state.model import KUBE_PROXY_TABLE
 from agent.proxy.state.store import ServiceRecord, Store
@@ -28,7 +34,8 @@ from agent.proxy.sync.transactions import Step, TransactionWriter
 class NftablesSyncer(FamilySyncer):
     """Syncs onenth's table for one IP family, and checks it for drift.
 
-    With ``keeps_marker``, each full sync also adds the marker for Calico (see ``kernel.calico``).
+    With ``keeps_placeholder``, each full sync also adds the placeholder for Calico (see
+    ``kernel.calico``).
     """
 
     def __init__(
@@ -38,18 +45,18 @@ class NftablesSyncer(FamilySyncer):
         clock: Callable[[], float],
         *,
         measure: Measure = contextlib.nullcontext,
-        keeps_marker: bool = False,
+        keeps_placeholder: bool = False,
     ) -> None:
         super().__init__(rules, clock, TransactionWriter())
         self.rules = rules
         self._kernel = kernel
-        self._keeps_marker = keeps_marker
+        self._keeps_placeholder = keeps_placeholder
         self._measure = measure
         self._audit = Audit(kernel, rules, clock)
         self._is_first_sync = True  # until one succeeds
         self._is_table_unknown = True  # whether the next write must replace the entire content
         self._recreates_table = False  # whether it must delete the table first
-        self._doubtful_chain = ""  # a fixed chain that the next write must restore
+        self._doubtful_chain = ""  # a static chain that the next write must restore
 
     def crowded_ports(self) -> set[str]:
         """Return the Service ports whose affinity sets have refused a client in recent minutes."""
@@ -79,22 +86,22 @@ class NftablesSyncer(FamilySyncer):
         self._audit.record_sync(is_full=self._is_table_unknown)
         if self._is_table_unknown:
             self._replace(result)
-            self._audit.record_fixed_chains(base_chains(self.node))
+            self._audit.record_static_chains(base_chains(self.node))
         else:
             if self._doubtful_chain:
-                self._commit(result, [self._fixed_chain_commands(self._doubtful_chain)])
-                self._audit.record_fixed_chains([self._doubtful_chain])
+                self._commit(result, [self._static_chain_commands(self._doubtful_chain)])
+                self._audit.record_static_chains([self._doubtful_chain])
             if commands := self.rules.changes():
-                step = Step(commands, len(commands), self.rules.pending, self._change_in_steps())
-                self.writer.write([step], functools.partial(self._commit, result))
+                operation = Step(commands, len(commands), self.rules.pending, self._split_changes())
+                self.writer.write([operation], functools.partial(self._commit, result))
 
         self.rules.accept()
         self._is_first_sync = self._is_table_unknown = self._recreates_table = False
         self._doubtful_chain = ""
 
-    def _change_in_steps(self) -> Iterator[Step[str]]:
-        self._is_table_unknown = True  # in case only some of the steps succeed
-        planner = StepPlanner(self.rules, *self.rules.changed_content())
+    def _split_changes(self) -> Iterator[Step[str]]:
+        self._is_table_unknown = True  # in case only some of the operations succeed
+        planner = UpdatePlanner(self.rules, *self.rules.changed_content())
         yield from planner.writes(sorted(self.rules.services.keys() & self.rules.pending))
         yield from planner.deletions()
 
@@ -102,7 +109,7 @@ class NftablesSyncer(FamilySyncer):
         """Replace the table's entire content. The first time, also delete kube-proxy's table."""
         takes_over = self._is_first_sync and self._kernel.has_kube_proxy_table()
         takeover = self._delete_commands(KUBE_PROXY_TABLE) if takes_over else ""
-        takeover += self._marker_commands()
+        takeover += self._placeholder_commands()
 
         # Note the table's ID first, or a saved copy that is restored during the write would pass.
         if self._kernel.outline(()).handle is None:
@@ -114,27 +121,27 @@ class NftablesSyncer(FamilySyncer):
         else:
             existing = self._kernel.existing()
             commands = self.rules.full_sync_commands(existing.chains.keys(), existing.sets)
-        parts = self._replace_in_steps(takeover, result)
-        step = Step(takeover + commands, len(commands), self.rules.services.keys(), parts)
-        self.writer.write([step], functools.partial(self._commit, result))
+        parts = self._split_replacement(takeover, result)
+        operation = Step(takeover + commands, len(commands), self.rules.services.keys(), parts)
+        self.writer.write([operation], functools.partial(self._commit, result))
 
         if self._recreates_table:
             self._audit.handle = self._kernel.outline(()).handle
         if takes_over:
             result.leftovers = (f"nftables table {self._qualified_name(KUBE_PROXY_TABLE)}",)
 
-    def _replace_in_steps(self, takeover: str, result: SyncResult) -> Iterator[Step[str]]:
-        """Write the fixed chains, list the table, and yield the steps that write the difference."""
+    def _split_replacement(self, takeover: str, result: SyncResult) -> Iterator[Step[str]]:
+        """Write the static chains, list the table, and yield operations for the difference."""
         deletion = self._delete_commands(TABLE) if self._recreates_table else ""
         self._commit(result, [deletion, skeleton(self.rules)])
 
         desired = self.rules.content()
         actual = listed_content(self._kernel.listing(), self.rules, desired)
-        planner = StepPlanner(self.rules, actual, desired)
+        planner = UpdatePlanner(self.rules, actual, desired)
         yield from planner.writes(sorted(self.rules.services))
         yield from planner.deletions()
         if takeover:  # last, as kube-proxy's table serves the Services that aren't written yet
-            yield nft_step(takeover)
+            yield nft_operation(takeover)
 
     def _commit(self, result: SyncResult, scripts: Sequence[str]) -> None:
         """Apply nft scripts in a single transaction."""
@@ -146,7 +153,7 @@ class NftablesSyncer(FamilySyncer):
 
     def _dry_run(self, services: Sequence[Key]) -> None:
         if not services:
-            self._kernel.check(probe_commands(self.node))
+            self._kernel.check(dry_run_commands(self.node))
         present = [key for key in services if key in self.rules.services]
         commands = self.rules.full_sync_commands(services=present)
         self._kernel.check(self._delete_commands(TABLE) + commands)
@@ -166,7 +173,7 @@ class NftablesSyncer(FamilySyncer):
         return self._audit.poll()
 
     def audit(self) -> Iterator[list[Drift] | None]:
-        """Check that outline, look for flushes, and once per round, check everything."""
+        """Check that outline, look for flushes, and once per cycle, check everything."""
         return self._audit.audit(len(self.rules.services))
 
     def audit_all(self) -> Iterator[list[Drift] | None]:
@@ -183,19 +190,19 @@ class NftablesSyncer(FamilySyncer):
 
     # Commands ----------------------------------------------------------------------------
 
-    def _fixed_chain_commands(self, name: str) -> str:
+    def _static_chain_commands(self, name: str) -> str:
         content = TableContent()
         content.chains[name] = base_chains(self.node)[name]
         commands = Commands(self.node)
         commands.write(content, TableContent())
         return commands.text()
 
-    def _marker_commands(self) -> str:
-        """Return the commands that add the marker chain for Calico, or "" if it isn't needed."""
-        if not self._keeps_marker:
+    def _placeholder_commands(self) -> str:
+        """Return the commands that add Calico's placeholder chain, or "" if it isn't needed."""
+        if not self._keeps_placeholder:
             return ""
         name = self._qualified_name(KUBE_PROXY_TABLE)
-        return f"add table {name}\nadd chain {name} {CALICO_MARKER}\n"
+        return f"add table {name}\nadd chain {name} {CALICO_PLACEHOLDER}\n"
 
     def _delete_commands(self, table: str) -> str:
         """Return the commands that delete a table, whether it exists or not."""

@@ -22,7 +22,7 @@ NFTABLES_MODE_TABLE = "onenth"
 KUBE_PROXY_TABLE = "kube-proxy"
 #: The nftables table with only the loopback guard. It protects the node while route_localnet is on
 #: but the ``onenth`` table doesn't exist, such as after ``onenth cleanup``.
-GUARD_TABLE = "onenth-loopback"
+LOOPBACK_TABLE = "onenth-loopback"
 #: With mirrored networking, WSL2 sends the node's own traffic for 127.0.0.1, and that of Windows,
 #: through this interface instead of lo. The loopback guard trusts it.
 WSL_LOOPBACK = "loopback0"

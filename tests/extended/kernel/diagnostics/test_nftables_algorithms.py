@@ -9,7 +9,7 @@ from agent.addresses import Family
 from agent.diagnostics.readers.nftables import NftablesReader, Table
 from agent.diagnostics.testbed.namespaces import Namespace
 from agent.linux.subprocess_runner import SubprocessRunner
-from agent.nftables.rules.map_numbers import PORTS_PER_MAP
+from agent.nftables.rules.map_shards import PORTS_PER_MAP
 from agent.proxy.state.model import Algorithm
 from tests.support.nftables.nftables_cases import replace_ruleset
 from tests.support.nftables.table_updates import TableUpdates

@@ -1,7 +1,7 @@
 """Test that onenth coexists with CNI plugins and other programs when it takes over a node.
 
 Calico auto-detects nftables by looking for a chain in the ``kube-proxy`` table. onenth therefore
-keeps an empty chain there, called the *marker*.
+keeps an empty chain there as a placeholder.
 """
 
 import json
@@ -21,7 +21,7 @@ from tests.support.wait import until
 
 KUBE_PROXY = "table ip kube-proxy { chain services { }; }\n"
 CALICO = "table ip calico { chain filter-FORWARD { }; }\n"
-MARKER = "table ip kube-proxy { chain onenth-marker-for-calico { }; }\n"
+PLACEHOLDER = "table ip kube-proxy { chain onenth-marker-for-calico { }; }\n"
 INVALID_PACKETS_EVENT = "INVALID packets are dropped from now on, which breaks asymmetric routing"
 ODD_NAMES = ('my "x" y', '"a', 'a"b"c', "two\nlines", "-j", "n" * 100)
 
@@ -30,8 +30,8 @@ def nft(namespace: Namespace, commands: str) -> str:
     return namespace.run(["nft", "-f", "-"], stdin=commands).stdout
 
 
-def test_calico_marker_exists_after_a_takeover_and_after_a_flush(host: Host) -> None:
-    """The marker replaces kube-proxy's chains, and is restored after ``nft flush ruleset``.
+def test_calico_placeholder_exists_after_a_takeover_and_after_a_flush(host: Host) -> None:
+    """The placeholder replaces kube-proxy's chains, and is restored after ``nft flush ruleset``.
 
     The agent also logs advice on two settings: Calico's ``nftablesMode``, and ``tcpBeLiberal`` for
     nodes with asymmetric routing.
@@ -41,7 +41,7 @@ def test_calico_marker_exists_after_a_takeover_and_after_a_flush(host: Host) -> 
     agent = host.agent("--iptables-sync-period", "1s", backend=NFTABLES).start()
 
     table = nft(host.namespace, "list table ip kube-proxy")
-    assert table.split() == MARKER.replace(";", "").split()
+    assert table.split() == PLACEHOLDER.replace(";", "").split()
     assert "nftablesMode" in str(agent.logs())
     assert "tcpBeLiberal" in agent.wait_logged(INVALID_PACKETS_EVENT)["remedy"]
     nft(host.namespace, "flush ruleset")
@@ -49,12 +49,12 @@ def test_calico_marker_exists_after_a_takeover_and_after_a_flush(host: Host) -> 
 
 
 @pytest.mark.parametrize(
-    ("tables", "proxies"), [(MARKER, set()), (MARKER + KUBE_PROXY, {Proxy.KUBE_PROXY})]
+    ("tables", "proxies"), [(PLACEHOLDER, set()), (PLACEHOLDER + KUBE_PROXY, {Proxy.KUBE_PROXY})]
 )
-def test_the_marker_alone_is_not_mistaken_for_kube_proxy(
+def test_the_placeholder_alone_is_not_mistaken_for_kube_proxy(
     namespace: Namespace, tables: str, proxies: set[Proxy]
 ) -> None:
-    """A ``kube-proxy`` table that holds only the marker doesn't count as kube-proxy's rules.
+    """A ``kube-proxy`` table that holds only the placeholder doesn't count as kube-proxy's rules.
 
     The test covers two code paths: detecting which proxies have rules on the node, and finding a
     previous proxy's rules to delete.
@@ -68,8 +68,8 @@ def test_the_marker_alone_is_not_mistaken_for_kube_proxy(
     assert len(leftovers) == len(proxies)
 
 
-def test_cleanup_removes_the_marker(namespace: Namespace) -> None:
-    nft(namespace, MARKER)
+def test_cleanup_removes_the_placeholder(namespace: Namespace) -> None:
+    nft(namespace, PLACEHOLDER)
 
     namespace.call(lambda: invoke("cleanup"))
 

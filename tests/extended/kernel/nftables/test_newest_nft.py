@@ -14,7 +14,7 @@ from agent.nftables.kernel.program import list_table
 from agent.nftables.sync.audit import find_drift
 from agent.proxy.state.model import (
     FAILOVER_TABLE,
-    GUARD_TABLE,
+    LOOPBACK_TABLE,
     NFTABLES_MODE_TABLE,
     TRACE_TABLE,
     Algorithm,
@@ -71,7 +71,7 @@ def test_every_table_is_written_and_loads_again_from_a_saved_ruleset(host, newes
     make_namespace().run([*newest, "nft", "-f", "-"], stdin=saved)
 
     assert [each for each in findings if each["kind"].startswith("drift")] == []
-    for table in (NFTABLES_MODE_TABLE, FAILOVER_TABLE, TRACE_TABLE, GUARD_TABLE):
+    for table in (NFTABLES_MODE_TABLE, FAILOVER_TABLE, TRACE_TABLE, LOOPBACK_TABLE):
         assert f"table ip {table} {{" in saved or f"table inet {table} {{" in saved
 
 

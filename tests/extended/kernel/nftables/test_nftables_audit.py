@@ -214,15 +214,15 @@ def test_a_listing_from_before_a_change_of_the_node_is_no_drift(namespace, rules
     updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
     syncer = namespace.call(synced, updates, ruleset)
     listing, outdated = Future[str](), namespace.run(["nft", "list table ip onenth"]).stdout
-    slices = syncer.audit_all()
+    chunks = syncer.audit_all()
     with mock.patch.object(Nft, "start_listing", return_value=listing):
-        namespace.call(next, slices)
+        namespace.call(next, chunks)
 
     syncer.set_node(updates.store, replace(syncer.node, node_port_ips=("192.0.2.7",)))
     namespace.call(syncer.sync, updates.store)
     listing.set_result(outdated)
 
-    assert not any(namespace.call(list, slices))
+    assert not any(namespace.call(list, chunks))
 
 
 def test_a_repair_finds_the_old_addresses_without_nft(namespace, ruleset):

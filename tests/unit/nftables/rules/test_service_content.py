@@ -9,7 +9,7 @@ The chain looks up the endpoint in a second map, by destination and by an index 
 Slots 0, 1, ... list the endpoints in the whole cluster, and slots 10000, 10001, ... those on this
 node.
 
-Some Service ports, such as those with session affinity, get their own chains instead. The
+Some Service ports, such as those with session affinity, get dedicated chains instead. The
 ``everywhere-*`` chain picks among all endpoints, and ``here-*`` among those on this node.
 """
 
@@ -185,7 +185,7 @@ def test_session_affinity_has_no_jump_to_missing_local_endpoints() -> None:
 
 
 @pytest.mark.parametrize(("count", "has_chains"), [(2, False), (3, True)])
-def test_a_port_with_over_four_ips_gets_its_own_chains(count: int, *, has_chains: bool) -> None:
+def test_a_port_with_over_four_ips_gets_dedicated_chains(count: int, *, has_chains: bool) -> None:
     """The Service also has a cluster IP and a load balancer IP, so 3 external IPs make 5 IPs."""
     content = load_balancer(LOCAL, externalIPs=[f"198.51.100.{n + 1}" for n in range(count)])
 

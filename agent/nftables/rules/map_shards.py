@@ -1,4 +1,4 @@
-"""Spread the Service ports that have their own entry chains over numbered nftables endpoint maps.
+"""Shard the endpoint maps of the Service ports that have their own entry chains.
 
 These are the ports with round robin or with many endpoints. The kernel validates all of a map's
 elements for every chain that uses it (``nf_tables_bind_set``), so the time to write a map is
@@ -16,7 +16,7 @@ from collections.abc import Collection
 PORTS_PER_MAP = 32
 
 
-class MapNumbers:
+class MapShards:
     """Tracks which map each port is assigned to. Each protocol has its own maps."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class MapNumbers:
         self._by_service: dict[str, dict[str, int]] = {}
 
     def assign(self, service: str, ports: Collection[str]) -> dict[str, int]:
-        """Return a map number for each of a Service's ports, keeping existing assignments.
+        """Return a shard number for each of a Service's ports, keeping existing assignments.
 
         ``service`` is ``namespace/name``, and each port is ``namespace/name/protocol/port_name``.
         Ports that the Service had before but that aren't in ``ports`` are released.

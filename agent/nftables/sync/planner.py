@@ -1,15 +1,16 @@
-"""Split an update of onenth's nftables table into steps, when it is too large for one transaction.
+"""Split an update of onenth's nftables table that is too large for one transaction.
 
-Packets can see the table between any two steps, so the order ensures that they never hit a
+Packets can see the table between any two operations, so the order ensures that they never hit a
 half-written Service:
 
-1. Chains are written before any map element refers to them. A Service's own chains form one step.
-2. All map elements for one destination change in one step. The unit is the destination rather than
-   the Service, because a packet has only one destination, and because a destination can move from
-   one Service to another.
+1. Chains are written before any map element refers to them. A Service's dedicated chains form one
+   operation.
+2. All map elements for one destination change in one operation. The unit is the destination rather
+   than the Service, because a packet has only one destination, and because a destination can move
+   from one Service to another.
 3. Chains and sets are deleted last. The maps that hold the Services are never flushed.
 
-A step that is itself too large is split into smaller steps, its *parts*. For a destination, these
+An operation that is itself too large is split further. For a destination, the smaller operations
 write the new endpoints, then update the verdict maps, and then delete the surplus endpoints.
 
 An oversized chain with a rule per endpoint is written backward, starting with its unconditional
@@ -39,21 +40,21 @@ _VERDICT_MAPS = (
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
 #: A chain with more rules than this must be one with a rule per endpoint, as no other kind gets
 #: that long. Such a chain is safe to write backward in parts (see the module docstring).
-_MAX_FIXED_RULES = 16
+_MAX_STATIC_RULES = 16
 
 #: ``(set or map name, key)``
 Element = tuple[str, str]
 
 
-def nft_step(
+def nft_operation(
     commands: str, service: Key | None = None, parts: Iterable[Step[str]] | None = None
 ) -> Step[str]:
-    """Return a step for an nft(8) script that adds rules or elements for ``service``, if any."""
+    """Wrap an nft(8) script that adds rules or elements for ``service``, if any."""
     return Step(commands, len(commands), [service] if service else (), parts or None)
 
 
 def skeleton(table: DesiredTable) -> str:
-    """Return commands that write the *fixed* chains, sets and maps, which always exist.
+    """Return commands that write the static chains, sets and maps.
 
     The commands leave the chains and map elements of existing Services alone.
     """
@@ -70,7 +71,7 @@ def skeleton(table: DesiredTable) -> str:
 def listed_content(text: str, table: DesiredTable, desired: TableContent) -> TableContent:
     """Parse ``nft list table`` output into content that can be compared with ``desired``.
 
-    ``skeleton`` must already have been applied, as the fixed chains are assumed to be correct.
+    ``skeleton`` must already have been applied, as the static chains are assumed to be correct.
 
     nft reformats rules when it prints them, such as ``3600s`` as ``1h``. A listed chain that
     differs from the desired chain only in formatting is returned in its desired form, so that it
@@ -88,8 +89,8 @@ def listed_content(text: str, table: DesiredTable, desired: TableContent) -> Tab
     return content
 
 
-class StepPlanner:
-    """Plans the steps that turn the content ``old`` into ``new``.
+class UpdatePlanner:
+    """Plans the operations that turn the content ``old`` into ``new``.
 
     ``new`` is either all of ``table`` or just the part that has changed.
     """
@@ -102,9 +103,9 @@ class StepPlanner:
         self._endpoint_maps = chains.endpoint_maps(old.elements | new.elements)
 
     def writes(self, services: Iterable[Key]) -> Iterator[Step[str]]:
-        """Yield the steps that put the new content into effect.
+        """Yield the operations that put the new content into effect.
 
-        ``services`` must list the Services in ``new``. Apply the steps in order, followed by
+        ``services`` must list the Services in ``new``. Apply the operations in order, followed by
         ``deletions``.
         """
         owners: dict[Element, Key] = {}
@@ -120,40 +121,40 @@ class StepPlanner:
             entry_chains |= {entry.name: key if entry.owner else None for entry in entries}
             parts = [*self._sets(content.clients, key), *self._chains(content.chains, key)]
             if parts:
-                yield nft_step("".join(part.update for part in parts), key, parts)
+                yield nft_operation("".join(part.update for part in parts), key, parts)
 
         for name, owner in entry_chains.items():
             yield from self._chains([name], owner)
         for name in self._table.sets_with_reduced_timeout():
-            yield nft_step(f"flush set {self._name} {name}\n")
+            yield nft_operation(f"flush set {self._name} {name}\n")
         yield from self._elements(owners)
 
     def deletions(self) -> Iterator[Step[str]]:
-        """Yield the steps that delete the elements, chains and sets that ``writes`` left unused."""
+        """Yield operations that delete the elements, chains and sets that are now unused."""
         old = self._old
         new = self._new
         for name in (chains.CLUSTER_IPS, chains.HAIRPIN):
             for key in old.elements.get(name, {}).keys() - new.elements.get(name, {}).keys():
-                yield nft_step(self._element_commands([(name, key)]))
+                yield nft_operation(self._element_commands([(name, key)]))
 
         # Unused chains may jump to each other, so flush them all before deleting any.
         unused = sorted(old.chains.keys() - new.chains.keys())
         for verb in ("flush", "delete"):
-            yield from (nft_step(f"{verb} chain {self._name} {name}\n") for name in unused)
+            yield from (nft_operation(f"{verb} chain {self._name} {name}\n") for name in unused)
         for name in sorted(old.sets - new.sets):
-            yield nft_step(f"delete set {self._name} {name}\n")
+            yield nft_operation(f"delete set {self._name} {name}\n")
 
     def _sets(self, names: Iterable[str], service: Key | None = None) -> Iterator[Step[str]]:
-        """Yield a step to create each of the named sets and maps that doesn't exist yet."""
+        """Yield an operation to create each of the named sets and maps that doesn't exist yet."""
         node = self._table.node
         for name in names:
             if name not in self._old.sets:
                 commands = Commands(node)
                 commands.declare(chains.declaration(node.family, name))
-                yield nft_step(commands.text(), service)
+                yield nft_operation(commands.text(), service)
 
     def _chains(self, names: Iterable[str], service: Key | None) -> Iterator[Step[str]]:
-        """Yield a step to write each of the named chains that is new or has changed."""
+        """Yield an operation to write each of the named chains that is new or has changed."""
         for name in names:
             chain = self._new.chains.get(name)
             if chain is None or chain == self._old.chains.get(name):
@@ -163,17 +164,19 @@ class StepPlanner:
             empty = f"add chain {chain_ref}\nflush chain {chain_ref}\n"
             rules = [f"add rule {chain_ref} {rule}\n" for rule in chain.rules]
             parts = []
-            if len(rules) > _MAX_FIXED_RULES:
+            if len(rules) > _MAX_STATIC_RULES:
                 inserts = [
                     f"insert rule {chain_ref} {rule}\n" for rule in reversed(chain.rules[:-1])
                 ]
-                parts = [nft_step(commands, service) for commands in (empty + rules[-1], *inserts)]
-            yield nft_step(empty + "".join(rules), service, parts)
+                parts = [
+                    nft_operation(commands, service) for commands in (empty + rules[-1], *inserts)
+                ]
+            yield nft_operation(empty + "".join(rules), service, parts)
 
     def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Step[str]]:
-        """Yield the steps that write map and set elements.
+        """Yield the operations that write map and set elements.
 
-        There is one step for each changed destination, and one for each element added to the
+        There is one operation for each changed destination, and one for each element added to the
         ``HAIRPIN`` or ``CLUSTER_IPS`` set.
         """
         destinations: dict[tuple[str, ...], list[Element]] = defaultdict(list)
@@ -187,7 +190,7 @@ class StepPlanner:
         yield from self._set_additions(chains.HAIRPIN)
         for elements in destinations.values():
             service = next((owners[element] for element in elements if element in owners), None)
-            yield self._destination_step(elements, service)
+            yield self._destination_operation(elements, service)
         # Add cluster IPs last. Packets to an IP in this set are rejected unless they were DNATed,
         # so the map elements that DNAT them must already be in place.
         yield from self._set_additions(chains.CLUSTER_IPS)
@@ -207,9 +210,9 @@ class StepPlanner:
     def _set_additions(self, name: str) -> Iterator[Step[str]]:
         for key in self._new.elements.get(name, {}):
             if key not in self._old.elements.get(name, {}):
-                yield nft_step(self._element_commands([(name, key)]))
+                yield nft_operation(self._element_commands([(name, key)]))
 
-    def _destination_step(self, elements: Sequence[Element], service: Key | None) -> Step[str]:
+    def _destination_operation(self, elements: Sequence[Element], service: Key | None) -> Step[str]:
         verdicts = [(name, key) for name, key in elements if name in _VERDICT_MAPS]
         written: list[list[Element]] = []
         deleted: list[list[Element]] = []
@@ -219,8 +222,8 @@ class StepPlanner:
                 (written if is_desired else deleted).append([(name, key)])
 
         groups = [group for group in (*written, verdicts, *deleted) if group]
-        parts = [nft_step(self._element_commands(group), service) for group in groups]
-        return nft_step(self._element_commands(elements), service, parts)
+        parts = [nft_operation(self._element_commands(group), service) for group in groups]
+        return nft_operation(self._element_commands(elements), service, parts)
 
     def _element_commands(self, elements: Sequence[Element]) -> str:
         """Return the commands that delete the old values of elements and add the new ones."""

@@ -5,7 +5,7 @@ A map gets slower to write as more ports share it, so each holds at most ``PORTS
 
 from collections import Counter
 
-from agent.nftables.rules.map_numbers import PORTS_PER_MAP, MapNumbers
+from agent.nftables.rules.map_shards import PORTS_PER_MAP, MapShards
 
 
 def port_ids(service: str, count: int, protocol: str = "tcp") -> list[str]:
@@ -14,7 +14,7 @@ def port_ids(service: str, count: int, protocol: str = "tcp") -> list[str]:
 
 
 def test_a_map_gets_no_more_ports_when_it_is_full() -> None:
-    numbers = MapNumbers()
+    numbers = MapShards()
 
     first = numbers.assign("shop/a", port_ids("shop/a", PORTS_PER_MAP + 1))
     second = numbers.assign("shop/b", port_ids("shop/b", PORTS_PER_MAP))
@@ -31,11 +31,11 @@ def test_each_protocol_fills_its_own_maps() -> None:
     """
     both = [*port_ids("shop/a", PORTS_PER_MAP), *port_ids("shop/a", PORTS_PER_MAP, "udp")]
 
-    assert set(MapNumbers().assign("shop/a", both).values()) == {0}
+    assert set(MapShards().assign("shop/a", both).values()) == {0}
 
 
 def test_new_ports_reuse_freed_space_while_existing_ports_keep_their_map() -> None:
-    numbers = MapNumbers()
+    numbers = MapShards()
     numbers.assign("shop/a", port_ids("shop/a", PORTS_PER_MAP))
     old, new = port_ids("shop/b", 2)
     numbers.assign("shop/b", [old])
