@@ -1,12 +1,12 @@
-"""The types for declaring *conditions*: the lasting problems that a node can have.
+"""The types for declaring conditions: the lasting problems that a node can have.
 
 A condition is the only record of its problem. The log, ``onenth status``, the plugin, the status
 page, ``onenth verify`` and the gauges all follow from the conditions that hold. To add one, declare
 it in ``agent.report.conditions``, and report its cases in a ``ConditionChecked`` event, or directly
 to the ``ConditionTracker``.
 
-A *case* is one instance of a condition, such as one quarantined Service. It consists of the fields
-to log, which also fill in the ``{placeholders}`` of the declaration.
+Each case consists of the fields to log, which also fill in the ``{placeholders}`` of the
+declaration.
 """
 
 import enum

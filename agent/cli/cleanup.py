@@ -9,7 +9,7 @@ from agent.errors import HostError, KernelError
 from agent.migration import rollback
 from agent.migration.cleanup import clean
 from agent.migration.kube_proxy_process import DEFAULT_METRICS_PORT, kube_proxy_is_running
-from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.migration.probe_leftovers import list_temporary_veths
 from agent.migration.wsl_guard import unblock_wsl_loopback
 from agent.proxy.sync.takeover import CleanupResult
 from agent.report.status.agent_socket import agent_is_running
@@ -87,9 +87,9 @@ def cleanup(
     if not dry_run:
         unblock_wsl_loopback()
     # A killed probe's interface is of no use to anyone, so remove it even if the rules must stay.
-    scratch = list_scratch_interfaces().clean("probes", dry_run=dry_run)
-    if scratch.items or scratch.problems:
-        _print_results([scratch], dry_run=dry_run)
+    veths = list_temporary_veths().clean("probes", dry_run=dry_run)
+    if veths.items or veths.problems:
+        _print_results([veths], dry_run=dry_run)
 
     may_remove_active_rules = not (leftovers or keep_kube_proxy)
     if may_remove_active_rules and not force and agent_is_running():

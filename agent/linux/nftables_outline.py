@@ -1,4 +1,4 @@
-"""The *outline* of an nftables table: its chains and rule handles, which are cheap to read."""
+"""The outline of an nftables table: its chains and rule handles, which are cheap to read."""
 
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -13,7 +13,7 @@ from agent.linux.nftables_outline import TableOutline
 class RulesetPoller:
     """Counts commits, and reads the outline of tables. Not thread-safe.
 
-    The kernel has one counter for all tables, the *generation ID*, so the whole agent shares one
+    The kernel has one generation ID for all tables, so the whole agent shares one
     instance, and tells it about its own commits. A miscount only costs a needless poll, or leaves a
     change to the next audit.
     """

@@ -1,6 +1,6 @@
 """A base class for background threads that run a task repeatedly, within a CPU budget.
 
-Workers compete with the main thread for the GIL. After each run of its task (a *step*), a worker
+Workers compete with the main thread for the GIL. After each run of its task, a worker
 therefore sleeps in proportion to the CPU time it used, no matter how often it is woken.
 """
 
@@ -21,7 +21,7 @@ _LASTING_SECONDS = 10.0
 
 
 def retry_seconds(retries: int) -> float:
-    """Return the delay after a failed step: one second, doubled for each retry, up to a minute."""
+    """Return the delay after a failed run: one second, doubled for each retry, up to a minute."""
     return backoff_delay(retries, initial=1.0, maximum=60.0)
 
 
@@ -43,17 +43,17 @@ def run_in_background[T](name: str, task: Callable[[], T]) -> Future[T]:
 
 
 class Worker(ABC):
-    """A thread that calls ``step`` when woken, or after the delay that the last step returned.
+    """A thread that calls ``run_once`` when woken, or after the delay that it last returned.
 
     Args:
         name: The thread's name.
-        failure: The event to log if ``step`` raises KernelError or OSError. The step is retried
+        failure: The event to log if ``run_once`` raises KernelError or OSError. The run is retried
             with backoff.
     """
 
     #: The maximum fraction of one core that the worker may use, in the range (0, 1].
     cpu_share: float
-    #: The minimum time from the end of a successful step to the start of the next.
+    #: The minimum time from the end of a successful run to the start of the next.
     min_delay_seconds = 0.0
     #: The longest pause that ``cpu_share`` may impose.
     max_cooldown_seconds = math.inf
@@ -66,7 +66,7 @@ class Worker(ABC):
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        """Start the thread in the caller's network namespace. No step runs until ``wake``."""
+        """Start the thread in the caller's network namespace. Nothing runs until ``wake``."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -77,16 +77,16 @@ class Worker(ABC):
             self._thread.join()
 
     def wake(self) -> None:
-        """Request a step, from any thread. Requests made before the step starts are coalesced."""
+        """Request a run, from any thread. Requests made before it starts are coalesced."""
         self._woken.set()
 
     @abstractmethod
-    def step(self) -> float | None:
-        """Run the task once. Return the seconds until the next step, or None to await ``wake``."""
+    def run_once(self) -> float | None:
+        """Run the task once. Return the seconds until the next run, or None to await ``wake``."""
 
     @property
     def is_stopping(self) -> bool:
-        """Whether ``stop`` has been called, in which case a step should return early."""
+        """Whether ``stop`` has been called, in which case a run should return early."""
         return self._stopping.is_set()
 
     def sleep_unless_stopped(self, seconds: float) -> bool:
@@ -127,16 +127,16 @@ class Worker(ABC):
             started = time.thread_time()
             min_delay = self.min_delay_seconds
             try:
-                delay = self.step()
+                delay = self.run_once()
                 retries = 0
-                self.record_success("step")
+                self.record_success("run")
             except (KernelError, OSError) as error:
                 delay = min_delay = retry_seconds(retries)
                 retries += 1
-                self.record_failure("step", error)
+                self.record_failure("run", error)
                 logs.get().warning(self._failure_event, error=str(error), retry_seconds=delay)
 
-            # Stay within ``cpu_share``: at 5%, for example, sleep for 19 times the step's CPU time.
+            # Stay within ``cpu_share``: at 5%, for example, sleep for 19 times the run's CPU time.
             cooldown = (time.thread_time() - started) * (1 / self.cpu_share - 1)
             cooldown = max(min_delay, min(cooldown, self.max_cooldown_seconds))
             cooldown_end = time.monotonic() + cooldown

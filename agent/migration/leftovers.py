@@ -4,8 +4,8 @@ The ``run``, ``verify`` and ``cleanup`` commands all share this list. It covers 
 onenth's unused proxy modes, kube-proxy's nftables table, and kube-proxy's IPVS state.
 
 The agent uses the failover table in every mode, so that only becomes a leftover once kube-proxy has
-replaced the agent, or failover is turned off. The *trace table* of ``explain --connect`` stays on
-purpose, until a full cleanup or a rollback.
+replaced the agent, or failover is turned off. ``explain --connect`` leaves its ``onenth-trace``
+table on purpose, until a full cleanup or a rollback.
 
 The ``list_*`` functions return a lazy ``LeftoverList``, which reads the kernel on each use.
 """

@@ -1,8 +1,8 @@
 """What the probes of ``explain --connect`` leave on a node, and how to remove it.
 
-A *scratch interface* is a veth pair that exists while probes are being sent, and only stays if that
-process is killed. Its name contains the port ID of a netlink socket that the process holds, so any
-container on the node can tell whether it is still in use.
+Probes are sent through a temporary veth pair, which only stays if the sending process is killed.
+Its name contains the port ID of a netlink socket that the process holds, so any container on the
+node can tell whether it is still in use.
 """
 
 import contextlib
@@ -20,11 +20,11 @@ from agent.linux.listeners import socket_rows
 from agent.linux.pyroute2_query import query
 from agent.proxy.sync.takeover import Leftover, LeftoverList
 
-_SCRATCH_NAME = re.compile(r"onenth([0-9a-f]{8})")
+_VETH_NAME = re.compile(r"onenth([0-9a-f]{8})")
 
 
 @contextlib.contextmanager
-def scratch_interface() -> Iterator[str]:
+def temporary_veth() -> Iterator[str]:
     """Create a veth pair for the duration of the block, and yield the name of one end.
 
     Raises:
@@ -42,12 +42,12 @@ def scratch_interface() -> Iterator[str]:
             _delete_interface(name)
 
 
-def list_scratch_interfaces() -> LeftoverList:
-    """List the scratch interfaces whose process has exited."""
+def list_temporary_veths() -> LeftoverList:
+    """List the temporary veths whose process has exited."""
 
     def read() -> Iterator[Leftover]:
         # List the interfaces first, because each is created after its owner's socket.
-        matches = list(filter(None, map(_SCRATCH_NAME.fullmatch, interface_names().values())))
+        matches = list(filter(None, map(_VETH_NAME.fullmatch, interface_names().values())))
         rows = socket_rows("netlink")
         owners = {int(port) for _, kind, port, *_ in rows if int(kind) == socket.NETLINK_ROUTE}
         for match in matches:

@@ -29,7 +29,7 @@ from agent.linux.nft.runner import NftRunner
 from agent.linux.pod_links import pod_interfaces
 from agent.linux.routes import egress_interfaces, source_ip_for
 from agent.linux.subprocess_runner import Runner
-from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.migration.probe_leftovers import list_temporary_veths
 from agent.proxy.config.settings import Config
 from agent.proxy.node_addresses import list_node_addresses
 from agent.proxy.state.model import TRACE_TABLE
@@ -58,7 +58,7 @@ def send_probes(runner: Runner, config: Config, batch: Batch, delay: float | Non
             Only the second round traces iptables-legacy, because that has a side effect.
     """
     try:
-        list_scratch_interfaces().remove()
+        list_temporary_veths().remove()
         with contextlib.ExitStack() as stack:
             return _Prober(runner, config, batch, stack).probe(delay)
     except (KernelError, OSError) as error:
@@ -66,7 +66,7 @@ def send_probes(runner: Runner, config: Config, batch: Batch, delay: float | Non
 
 
 class _Prober:
-    """One run on this node. ``stack`` holds its sockets and scratch interfaces."""
+    """One run on this node. ``stack`` holds its sockets and temporary veths."""
 
     def __init__(
         self, runner: Runner, config: Config, batch: Batch, stack: contextlib.ExitStack

@@ -1,6 +1,6 @@
 """Send probes from this node, or make them arrive as if a pod or another host had sent them.
 
-No network namespace is entered. To *inject* a packet, we send it on a scratch veth, whose only tc
+No network namespace is entered. To *inject* a packet, we send it on a temporary veth, whose only tc
 filter redirects it to the ingress of the interface that the client's packets arrive on.
 
 All functions raise KernelError if the kernel refuses, for example without CAP_NET_RAW.
@@ -94,7 +94,7 @@ def injector(family: Family, ingress: Ingress) -> Iterator[Send]:
         with as_kernel_error("injecting a packet"):
             raw.sendto(frame_header + packet, (name, ethertype))
 
-    with _open_socket(socket.AF_PACKET, 0) as raw, probe_leftovers.scratch_interface() as name:
+    with _open_socket(socket.AF_PACKET, 0) as raw, probe_leftovers.temporary_veth() as name:
         query("adding a tc filter (sch_ingress, cls_u32, act_mirred)", IPRoute, redirect)
         yield send
 

@@ -75,8 +75,8 @@ class FailureReader(Worker):
         super().stop()
         self._socket.close()
 
-    def step(self) -> float | None:
-        """Report the connections that have failed since the last step."""
+    def run_once(self) -> float | None:
+        """Report the connections that have failed since the last run."""
         handle = self._table_handle()
         if handle is None:
             return None

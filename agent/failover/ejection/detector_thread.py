@@ -107,7 +107,7 @@ class DetectorThread(Worker):
         self._prober.close()
         self._socket.close()
 
-    def step(self) -> float | None:
+    def run_once(self) -> float | None:
         """Update the node states, start any probes that are due, and report changes.
 
         Returns the number of seconds until the next step, or None if there is nobody to probe.

@@ -120,7 +120,7 @@ class Resetter(Worker):
         self._needs_rescan.set()
         self.wake()
 
-    def step(self) -> float | None:
+    def run_once(self) -> float | None:
         """Reset the connections that are due. Keep polling only if the family has Services."""
         if not self.destinations.services() and not self._timer.is_active:
             return None

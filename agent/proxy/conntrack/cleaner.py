@@ -68,7 +68,7 @@ class Cleaner(Worker):
                 self._retries = 0
             self.wake()
 
-    def step(self) -> float | None:
+    def run_once(self) -> float | None:
         """Scan each IP family that has changed. Return the delay until a retry, if one is needed.
 
         A failure is logged instead of raised. Raising would make the whole thread back off, which

@@ -9,10 +9,10 @@ from tests.support.wait import until
 
 
 class ScriptedWorker(Worker):
-    """A worker that is woken during each step, and records the next delay instead of sleeping.
+    """A worker that is woken during each run, and records the next delay instead of sleeping.
 
-    Each of ``costs`` is the CPU time that one step pretends to use, in seconds, or None to make
-    that step fail.
+    Each of ``costs`` is the CPU time that one run pretends to use, in seconds, or None to make
+    that run fail.
     """
 
     cpu_share = 0.25
@@ -25,7 +25,7 @@ class ScriptedWorker(Worker):
         self.delays: list[float] = []
         self.cpu_seconds = 0.0
 
-    def step(self) -> None:
+    def run_once(self) -> None:
         if not self.costs:
             return
         self.wake()
@@ -40,7 +40,7 @@ class ScriptedWorker(Worker):
 
 
 def delays_after(*costs: float | None) -> list[float]:
-    """Run one step per cost, and return the delay that followed each step, in seconds."""
+    """Run one run per cost, and return the delay that followed each run, in seconds."""
     worker = ScriptedWorker(*costs)
     clocks = SimpleNamespace(monotonic=lambda: 0.0, thread_time=lambda: worker.cpu_seconds)
     with patch("agent.linux.worker.time", clocks):
@@ -58,17 +58,17 @@ def test_delay_keeps_the_worker_within_its_cpu_share() -> None:
     assert delays_after(2.0, 0.125, 1.0) == [6.0, 0.5, 3.0]
 
 
-def test_delay_after_a_costly_step_stays_below_the_maximum() -> None:
+def test_delay_after_a_costly_run_stays_below_the_maximum() -> None:
     with patch.object(ScriptedWorker, "max_cooldown_seconds", 4.0):
         assert delays_after(2.0, 1.0) == [4.0, 3.0]
 
 
-def test_failed_step_is_retried_with_backoff() -> None:
-    """The delay doubles up to a minute, and a successful step resets it."""
+def test_failed_run_is_retried_with_backoff() -> None:
+    """The delay doubles up to a minute, and a successful run resets it."""
     failures = [None] * 8
     assert delays_after(*failures, 0.0, None, 0.0) == [1, 2, 4, 8, 16, 32, 60, 60, 0.5, 1, 0.5]
 
 
-def test_a_step_that_raises_an_os_error_is_retried() -> None:
+def test_a_run_that_raises_an_os_error_is_retried() -> None:
     with patch.object(ScriptedWorker, "error", OSError("Too many open files")):
         assert delays_after(None, 0.0) == [1.0, 0.5]

@@ -24,7 +24,7 @@ from agent.proxy.iptables.sync.kernel_interface import Kernel, PortSets
 from agent.proxy.iptables.syntax.rule import rule
 
 _NET = Path("/proc/thread-self/net")
-_STEP_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 #: Every new client takes a packet, so no set can fill up until the node has received this many.
 _PACKETS_PER_SCAN = 200
 #: The time between scans on a quiet node, and while an unused set is yet to be destroyed.
@@ -195,11 +195,11 @@ class SetKeeper(Worker):
 
     # The thread --------------------------------------------------------------------------
 
-    def step(self) -> float | None:
+    def run_once(self) -> float | None:
         """Enlarge the sets that are filling up and destroy unused ones, if there can be any."""
         packets = _received_packets(self._family)
         if time.monotonic() < self._scan_at and packets - self._packets < _PACKETS_PER_SCAN:
-            return _STEP_SECONDS
+            return _POLL_SECONDS
         self._packets = packets
         self._scan_at = time.monotonic() + _SCAN_SECONDS
         self._usages = usages = client_sets.usages(self._family)
@@ -214,7 +214,7 @@ class SetKeeper(Worker):
             has_more = self._destroy_unused()
         if has_more:
             return 0.0
-        return _STEP_SECONDS if usages else None
+        return _POLL_SECONDS if usages else None
 
     def _enlarge(self, name: str, buckets: int) -> None:
         try:

@@ -76,15 +76,15 @@ def run_with(node: Node, prefix: Sequence[str], *arguments: str) -> tuple[str, i
     return " ".join(result.stdout.split()), result.returncode
 
 
-def scratch_interfaces(node: Node) -> list[str]:
+def temporary_veths(node: Node) -> list[str]:
     return [name for _, name in node.namespace.call(socket.if_nameindex) if "onenth" in name]
 
 
 def stop_with_interface(node: Node, pid: int) -> bool:
-    """Stop a child process if it has a scratch interface, which it then can't delete anymore."""
+    """Stop a child process if it has a temporary veth, which it then can't delete anymore."""
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-    has_interface = bool(scratch_interfaces(node))
+    has_interface = bool(temporary_veths(node))
     if not has_interface:
         os.kill(pid, signal.SIGCONT)
     return has_interface
@@ -285,11 +285,11 @@ def test_the_interface_of_a_killed_run_is_removed(node: Node, command: Sequence[
         until(lambda: " -c 4 " in iptables(node, "-v -S FORWARD 1"))
         until(lambda: stop_with_interface(node, process.pid))
         process.kill()
-    assert scratch_interfaces(node)
+    assert temporary_veths(node)
 
     node.onenth(*command)
 
-    assert scratch_interfaces(node) == []
+    assert temporary_veths(node) == []
 
 
 def test_all_tracing_expires_by_itself(node: Node) -> None:

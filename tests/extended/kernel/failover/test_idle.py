@@ -1,7 +1,7 @@
 """Test that failover's threads sleep while they can have no work, and resume without delay.
 
-A thread's ``step`` returns the seconds until its next poll, or None to sleep until it is woken. No
-timer ends that sleep, so any step that follows it is a direct result of the change.
+A thread's ``run_once`` returns the seconds until its next poll, or None to sleep until it is woken.
+No timer ends that sleep, so any run that follows it is a direct result of the change.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ class Node(contextlib.ExitStack):
     """Failover's threads on a node without Services. The node ``red`` replies to probes.
 
     Attributes:
-        delays: For each kind of thread, what its steps have returned.
+        delays: For each kind of thread, what its runs have returned.
         events: What the threads have submitted to the main loop.
     """
 
@@ -92,13 +92,13 @@ class Node(contextlib.ExitStack):
 
 def record_delays(kind: type[Worker], monkeypatch: pytest.MonkeyPatch) -> list[float | None]:
     delays: list[float | None] = []
-    real_step = kind.step
+    real_run = kind.run_once
 
-    def step(worker: Worker) -> float | None:
-        delays.append(real_step(worker))
+    def run_once(worker: Worker) -> float | None:
+        delays.append(real_run(worker))
         return delays[-1]
 
-    monkeypatch.setattr(kind, "step", step)
+    monkeypatch.setattr(kind, "run_once", run_once)
     return delays
 
 
@@ -175,10 +175,10 @@ def test_a_first_peer_is_probed_if_its_node_is_found_later(
     node.wait_until_red_has_replied()
 
 
-def test_syncs_do_not_hurry_the_steps_of_a_detector_with_peers(
+def test_syncs_do_not_hurry_the_ticks_of_a_detector_with_peers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The time that a witness has to reply is counted in steps."""
+    """The time that a witness has to reply is counted in ticks."""
     node.directory.addresses = {"red": (RED_IP,)}
     node.sync(node.services.put(on("red", A)))
     node.wait_until_red_has_replied()

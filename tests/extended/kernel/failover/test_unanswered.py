@@ -43,6 +43,6 @@ def test_connection_established_during_the_cleanup_survives(
             cleaner = UnansweredCleaner(lambda *_: None, fast_open_connections)
             event = IndexedStore().put(successor.ip, ip=service.address()[0])
             cleaner.observe(event._replace(rules_missing=RulesMissing.UNTIL_NOW))
-            cluster.node.call(cleaner.step)
+            cluster.node.call(cleaner.run_once)
             clients.expect(clients.sockets, ask=True)
             assert clients.wait() == {draining.ip: 3}

@@ -44,7 +44,7 @@ class Node:
     def keeps(self, flow: Flow) -> bool:
         """Create a flow, run the pending scan, and return whether the flow is still there."""
         add_flows(self.namespace, *flow, 1)
-        self.namespace.call(self.cleaner.step)
+        self.namespace.call(self.cleaner.run_once)
         return bool(flows(self.namespace, "-p", "udp"))
 
 
@@ -80,7 +80,7 @@ def insert(node: Node, flow: Flow, *options: str) -> None:
 def test_an_unanswered_flow_without_dnat_is_deleted(node: Node, to: Address) -> None:
     node.put(A, **EXPOSED)
     insert(node, (to, to))
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
 
     assert not flows(node.namespace, "-p", "udp")
 
@@ -97,7 +97,7 @@ def test_an_answered_flow_without_dnat_is_kept_only_at_an_address_outside_the_cl
 def test_an_answered_flow_without_dnat_is_kept_in_another_zone(node, to):
     node.put(A, **EXPOSED)
     insert(node, (to, to), "--zone", "5", "-u", "SEEN_REPLY")
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
 
     assert flows(node.namespace, "-p", "udp")
 
@@ -108,7 +108,7 @@ def test_a_flow_to_an_endpoint_at_the_services_own_address_follows_that_endpoint
 ):
     spec = EXPOSED | {"target_port": EXTERNAL_IP[1]}
     node.put(EXTERNAL_IP[0], A, **spec)
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
     node.put(replacement, **spec)
 
     assert node.keeps((EXTERNAL_IP, EXTERNAL_IP)) is is_kept
@@ -121,7 +121,7 @@ def test_another_zone_only_loses_the_flows_to_a_former_endpoint(node, leads_to, 
     node.put(A, B, **EXPOSED)
     node.put(A, **EXPOSED)
     insert(node, (NODE_PORT, leads_to), "--zone", "5", "-u", "SEEN_REPLY")
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
 
     assert bool(flows(node.namespace, "-p", "udp")) is is_kept
 
@@ -204,7 +204,7 @@ def balancer(*ranges, ip="203.0.113.1"):
 )
 def test_new_source_ranges_end_only_the_flows_that_they_deny(node, ranges, is_kept):
     node.put(A, **balancer())
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
     node.put(A, **balancer(*ranges))
 
     assert node.keeps((("203.0.113.1", 80), (A, 8080))) is is_kept
@@ -255,7 +255,7 @@ def test_removing_endpoints_decodes_only_their_flows(
         mock.patch.object(conntrack, "_kernel", return_value=kernel),
         mock.patch.object(conntrack, "parse", wraps=conntrack.parse) as parse,
     ):
-        node.namespace.call(node.cleaner.step)
+        node.namespace.call(node.cleaner.run_once)
 
     assert (parse.call_count, len(flows(node.namespace, "-p", "udp"))) == (3, 1)
 
@@ -274,7 +274,7 @@ def test_a_new_service_on_the_same_port_decodes_no_flow_of_another(node: Node) -
 @pytest.mark.parametrize("to", ADDRESSES)
 def test_a_changed_target_port_moves_the_flows(node: Node, to: Address) -> None:
     node.put(A, **EXPOSED)
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
     node.put(A, target_port=9090, **EXPOSED)
 
     assert not node.keeps((to, (A, 8080)))
@@ -288,7 +288,7 @@ def test_a_failed_scan_loses_nothing_although_another_is_pending(node: Node) -> 
     node.put(A)
     node.cleaner.observe(node.services.delete())
     with mock.patch.object(conntrack, "udp_flows", change_and_fail):
-        assert node.cleaner.step() is not None
+        assert node.cleaner.run_once() is not None
 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
 
@@ -334,7 +334,7 @@ def test_the_periodic_scan_waits_for_the_reply_to_a_flow_without_dnat(node, is_a
     with server, client, mock.patch.object(node.cleaner, "sleep_unless_stopped", wait):
         server.bind(EXTERNAL_IP)
         client.sendto(b"?", EXTERNAL_IP)
-        node.namespace.call(node.cleaner.step)
+        node.namespace.call(node.cleaner.run_once)
 
     assert bool(flows(node.namespace, "-p", "udp")) is is_answered
 
@@ -344,6 +344,6 @@ def test_a_tcp_service_getting_endpoints_spares_an_exempt_udp_request(node):
     node.put(A, **EXPOSED)
     node.put(B, protocol="TCP", name="other", ip="10.96.0.2")
     insert(node, (EXTERNAL_IP, EXTERNAL_IP))
-    node.namespace.call(node.cleaner.step)
+    node.namespace.call(node.cleaner.run_once)
 
     assert flows(node.namespace, "-p", "udp")

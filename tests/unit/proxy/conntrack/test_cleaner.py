@@ -41,7 +41,7 @@ class Harness:
         self._node.store.put_service(service(ports=UDP))
         self._node.store.put_slice(endpoint_slice("10.0.0.1", ports=UDP))
         self.sync()
-        self.cleaner.step()
+        self.cleaner.run_once()
         self._node.store.delete_service(key())
         self.sync()
 
@@ -68,12 +68,12 @@ def test_failed_scans_lose_no_former_endpoint_for_ten_minutes(
     """Only the change that deleted the Service shows that the flow was one of its own."""
     harness = Harness(monkeypatch)
     harness.is_readable = False
-    harness.cleaner.step()
+    harness.cleaner.run_once()
     harness.sync(RulesMissing.UNTIL_NOW)
     harness.clock.now += seconds
-    harness.cleaner.step()
+    harness.cleaner.run_once()
     harness.is_readable = True
-    harness.cleaner.step()
+    harness.cleaner.run_once()
 
     assert harness.deleted == deleted
 
@@ -83,7 +83,7 @@ def test_failed_scans_are_a_condition_only_while_they_persist(monkeypatch):
 
     def conditions_after(seconds):
         harness.clock.now += seconds
-        harness.cleaner.step()
+        harness.cleaner.run_once()
         reporter.step([harness.cleaner], {})
         return [(each.reason, *each.details) for each in reporter.status().conditions]
 
