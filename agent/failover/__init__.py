@@ -28,4 +28,15 @@ docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge
 
 Test timing with a manual clock, and the rules with real packets. docs/failover.md, docs/limits.md
 and docs/security.md quote many of this package's constants, so check them when you change one.
+
+This package's own terms:
+
+- *alternate*: One of up to five endpoints that the agent lists for retries to a Service address.
+- *nudge*: An ACK with a wrong number, which makes a Linux client retransmit its SYN at once.
+- *slot*: The position of an alternate. Each has a map, such as ``alternate-0``.
+- *stalled*: Said of a connection with client data that the endpoint hasn't acknowledged.
+- *steer*: To DNAT a retry directly to an alternate, ahead of the Service rules.
+- *suspect*: A node that is probed because an endpoint on it doesn't reply to a client.
+- *tally*: A set in which the rules count each Service address's failed connections.
+- *witness*: A third node whose reply during a probe shows that this node's own link works.
 """

@@ -1,8 +1,8 @@
 """Build the failover components and connect them to the agent's main loop.
 
-*Failover* keeps traffic away from failed endpoints. Each IP family has an nftables table, the
-*failover table*. When a TCP handshake fails, that table's rules let the client's retransmitted SYN
-go to another endpoint. They also count the connections that fail, which a thread reads.
+Failover has its own nftables table in each IP family. When a TCP handshake fails, that table's
+rules let the client's retransmitted SYN go to another endpoint. They also count the connections
+that fail, which a thread reads.
 
 If the ``failover`` setting is ``eject`` or ``full``, background threads also probe other nodes to
 detect dead ones, and reset connections to dead endpoints.

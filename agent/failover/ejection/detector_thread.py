@@ -1,8 +1,8 @@
 """The background thread that detects dead nodes.
 
-An endpoint is *unresponsive* if it hasn't replied to a client's SYN, data or UDP request. The rules
-in the failover table record such endpoints in a set. This thread polls that set and probes the
-endpoints' nodes. It then tells the main loop which nodes to eject.
+The failover table has a set of the endpoints that haven't replied to a client's SYN, data or UDP
+request. This thread polls that set and probes the endpoints' nodes. It then tells the main loop
+which nodes to eject.
 """
 
 import math
@@ -97,7 +97,7 @@ class DetectorThread(Worker):
             return
         if removed_ips:
             self._to_check.put(removed_ips)
-        # With peers, the thread is polling, and ``NodeDetector`` relies on evenly spaced steps.
+        # With peers, the thread is polling, and ``NodeDetector`` relies on evenly spaced ticks.
         if not self._peers.addresses:
             self.wake()
 
@@ -110,17 +110,17 @@ class DetectorThread(Worker):
     def run_once(self) -> float | None:
         """Update the node states, start any probes that are due, and report changes.
 
-        Returns the number of seconds until the next step, or None if there is nobody to probe.
+        Returns the number of seconds until the next tick, or None if there is nobody to probe.
         """
         while not self._to_check.empty():
             self._detector.check(self._to_check.get())
-        if self._detector.step(self._prober.poll(), self._read_unresponsive(), self._sample):
+        if self._detector.tick(self._prober.poll(), self._read_unresponsive(), self._sample):
             self.confirmed_dead = self._ejection_of(self._detector.confirmed_dead())
             states = self._detector.states()
             ejection = self._ejection_of([name for name in states if states[name].is_ejected])
             self._submit(NodesProbed(states, ejection, self._peers.address_problems()))
 
-        if self._detector.is_cut_off and self._warnings.take():
+        if self._detector.is_isolated and self._warnings.take():
             logs.get().warning(
                 "no other node replies, pausing ejections",
                 remedy="check this node's network link and firewall",

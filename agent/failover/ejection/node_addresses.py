@@ -19,7 +19,7 @@ class AddressOwnership:
     """Tracks which Nodes list each address, now and in the past.
 
     Attributes:
-        identifying: Maps each node name to the IPs that belong to that node alone, in canonical
+        unique_ips: Maps each node name to the IPs that belong to that node alone, in canonical
             form and in the Node's order. The tuple is empty if all of its IPs are shared. Nodes
             without any valid IP are omitted.
         disputed: A ``(node name, IP)`` pair for every Node that lists a disputed IP. A Node's first
@@ -28,7 +28,7 @@ class AddressOwnership:
     """
 
     def __init__(self) -> None:
-        self.identifying: dict[str, tuple[str, ...]] = {}
+        self.unique_ips: dict[str, tuple[str, ...]] = {}
         self.disputed: set[tuple[str, str]] = set()
         self._local_ips = frozenset[str]()
         #: The Nodes that currently list each address.
@@ -39,7 +39,7 @@ class AddressOwnership:
         self._users: Counter[str] = Counter()
 
     def update(self, listed: Mapping[str, tuple[str, ...]], local_ips: frozenset[str]) -> None:
-        """Recompute ``identifying`` and ``disputed``.
+        """Recompute ``unique_ips`` and ``disputed``.
 
         Args:
             listed: The unvalidated addresses of every Node, by node name.
@@ -57,7 +57,7 @@ class AddressOwnership:
         self._history = {name: self._history_of(name, valid.get(name, ())) for name in listed}
         self._users = Counter(ip for ips in self._history.values() for ip in ips)
 
-        self.identifying = {name: self._identifying_ips(ips) for name, ips in valid.items()}
+        self.unique_ips = {name: self._select_unique(ips) for name, ips in valid.items()}
         first_ips = {ips[0] for ips in valid.values()}
         ambiguous = (ip for ip in first_ips if ip in local_ips or self._users[ip] > 1)
         self.disputed = {(name, ip) for ip in ambiguous for name in self._holders[ip]}
@@ -69,7 +69,7 @@ class AddressOwnership:
     def _history_of(self, name: str, current: tuple[str, ...]) -> list[str]:
         return unique([*current, *self._history.get(name, ())])[: len(current) + _MAX_FORMER_IPS]
 
-    def _identifying_ips(self, ips: tuple[str, ...]) -> tuple[str, ...]:
+    def _select_unique(self, ips: tuple[str, ...]) -> tuple[str, ...]:
         exclusive = [ip for ip in ips if len(self._holders[ip]) == 1 and ip not in self._local_ips]
         # Avoid addresses that used to belong to another Node, because they may be virtual IPs that
         # will move again. If that leaves none, use them anyway: they may simply have been

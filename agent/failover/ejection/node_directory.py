@@ -5,14 +5,14 @@ Watching all Nodes would send every status update to every agent. Instead, ``Nod
 periodically lists them as a Table (the columns that kubectl prints), which is 1/40 the size of the
 full objects. In between, it looks up individual Nodes by name on request.
 
-Lookups are queued and run in batches, called *rounds*, with a growing delay between rounds. If a
-lookup has been queued for too many rounds, all Nodes are listed early to clear the backlog.
+Lookups are queued and run in batches, with a growing delay between them. If a lookup has been
+queued for too many batches, all Nodes are listed early to clear the backlog.
 
 Every agent sees the same node join or die at the same moment. So the larger the cluster, the longer
 each agent waits, at random, before it asks. The whole cluster's request rate then stays the same.
 
 Node names come from EndpointSlices, where a tenant could put any number of bogus ones. To protect
-the API server, each round allows only a few *wasted* lookups, which leave the cache unchanged.
+the API server, each batch allows only a few lookups that leave the cache unchanged.
 
 Tables: https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables
 """
@@ -44,18 +44,19 @@ NodeAddresses = dict[str, tuple[str, ...]]
 
 #: Connect and read timeouts, in seconds.
 _TIMEOUTS = (10.0, 30.0)
-#: Bounds of the delay between rounds, which doubles after each round.
+#: Bounds of the delay between batches, which doubles after each batch.
 _MIN_BACKOFF_SECONDS = 1.0
 _MAX_BACKOFF_SECONDS = 15.0
 #: The backoff starts over after this long with nothing to do.
 _BACKOFF_RESET_SECONDS = 30.0
-#: Maximum number of lookups, and of wasted lookups, per round. Cached and uncached node names each
-#: get their own quota, so that a flood of bogus names can't delay the lookups of cached nodes.
+#: Maximum number of lookups, and of those that change nothing, per batch. Cached and uncached node
+#: names each get their own quota, so that a flood of bogus names can't delay the lookups of cached
+#: nodes.
 _MAX_LOOKUPS = 25
 _MAX_LOOKUPS_IN_LARGE_CLUSTER = 5
-_MAX_WASTED_LOOKUPS = 2
-#: List all Nodes once a lookup has waited this many rounds (two minutes in a small cluster).
-_MAX_WAIT_ROUNDS = 8
+_MAX_NO_OP_LOOKUPS = 2
+#: List all Nodes once a lookup has waited this many batches (two minutes in a small cluster).
+_MAX_WAIT_BATCHES = 8
 #: Maximum number of queued lookups. Further lookups are dropped, which is safe because a backlog
 #: this large causes all Nodes to be listed anyway.
 _MAX_PENDING = 10_000
@@ -65,11 +66,11 @@ _MAX_RECHECKS = 10
 #: Normally, a node with a new IP stops replying to the agent's pings, which triggers a lookup. But
 #: if another machine has taken over the old IP, that machine replies, and no lookup happens.
 _RELIST_INTERVAL_SECONDS = 450.0
-#: Above this many Nodes, the relist interval grows in proportion, and rounds get smaller. The whole
-#: cluster then makes 13 periodic lists a minute, whatever its size.
+#: Above this many Nodes, the relist interval grows in proportion, and batches get smaller. The
+#: whole cluster then makes 13 periodic lists a minute, whatever its size.
 _LARGE_CLUSTER_NODES = 100
-#: How many agents per second start a round, and an early list, if all of them want to at once.
-_CLUSTER_ROUND_RATE = 50
+#: How many agents per second start a batch, and an early list, if all of them want to at once.
+_CLUSTER_BATCH_RATE = 50
 _CLUSTER_LIST_RATE = 2
 #: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them, and
 #: for all agents to ask at once.
@@ -104,7 +105,7 @@ class NodeDirectory:
 
     Attributes:
         addresses: The last known IPs. The dict is replaced on every change, never mutated.
-        is_failing: Whether the last round ended with a failed request.
+        is_failing: Whether the last batch ended with a failed request.
     """
 
     def __init__(self, client: Client | None) -> None:
@@ -112,10 +113,10 @@ class NodeDirectory:
         self.is_failing = False
         self._client = client
         self._lock = threading.Lock()
-        #: The number of successful rounds, which is the clock for the deadlines in ``_pending``.
-        #: Failed rounds don't count, so that an API server outage doesn't make lookups overdue.
-        self._round = 0
-        #: Maps each queued node name to its deadline: the round at which to list all Nodes instead.
+        #: The number of successful batches, which is the clock for the deadlines in ``_pending``.
+        #: Failed batches don't count, so that an API server outage doesn't make lookups overdue.
+        self._batch = 0
+        #: Maps each queued node name to its deadline: the batch at which to list all Nodes instead.
         self._pending: dict[str, float] = {}
         self._rechecks: set[str] = set()
         self._wants_control_plane = False
@@ -144,7 +145,7 @@ class NodeDirectory:
         """Queue a refresh of one Node's IPs. If the Node is gone, its cache entry is removed."""
         with self._lock:
             if len(self._pending) < _MAX_PENDING:
-                deadline = self._round + _MAX_WAIT_ROUNDS
+                deadline = self._batch + _MAX_WAIT_BATCHES
                 self._pending[name] = min(deadline, self._pending.get(name, math.inf))
         self._woken.set()
 
@@ -161,14 +162,14 @@ class NodeDirectory:
 
     def _run(self, client: Client) -> None:
         self._woken.wait()
-        rounds = 0  # since the backoff was last reset
+        batches = 0  # since the backoff was last reset
         while not self._stopping.is_set():
             self._woken.clear()
-            self._run_round(client)
+            self._run_batch(client)
             delay = backoff_delay(
-                rounds, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
+                batches, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
             )
-            spread = self._spread_seconds(_CLUSTER_ROUND_RATE)
+            spread = self._spread_seconds(_CLUSTER_BATCH_RATE)
             if self._stopping.wait(max(delay, spread)):
                 return
 
@@ -176,7 +177,7 @@ class NodeDirectory:
             idle_since = time.monotonic()
             if not (self._pending or self._rechecks or self.is_failing):
                 self._woken.wait(self._next_list_at - idle_since)
-            rounds = 0 if time.monotonic() - idle_since > _BACKOFF_RESET_SECONDS else rounds + 1
+            batches = 0 if time.monotonic() - idle_since > _BACKOFF_RESET_SECONDS else batches + 1
             if spread:
                 self._stopping.wait(random.SystemRandom().uniform(0, spread))
 
@@ -188,10 +189,10 @@ class NodeDirectory:
         delay = self._phase * self._spread_seconds(_CLUSTER_LIST_RATE)
         self._next_list_at = min(self._next_list_at, time.monotonic() + delay)
 
-    def _run_round(self, client: Client) -> None:
+    def _run_batch(self, client: Client) -> None:
         with self._lock:
             names = sorted(self._pending, key=self._pending.__getitem__)
-            if names and self._pending[names[0]] <= self._round:
+            if names and self._pending[names[0]] <= self._batch:
                 self._list_early()
             rechecks = list(self._rechecks.difference(names))
         wants_control_plane, self._wants_control_plane = self._wants_control_plane, False
@@ -226,14 +227,14 @@ class NodeDirectory:
             self._stopping.wait(error.retry_after)
         else:
             self.is_failing = False
-            self._round += 1
+            self._batch += 1
 
     def _read_by_name(self, client: Client, names: list[str]) -> None:
-        """Read as many of these Nodes as one round allows. The rest stay pending."""
-        wasted = 0
+        """Read as many of these Nodes as one batch allows. The rest stay pending."""
+        no_ops = 0
         is_large = len(self.addresses) > _LARGE_CLUSTER_NODES
         for name in names[: _MAX_LOOKUPS_IN_LARGE_CLUSTER if is_large else _MAX_LOOKUPS]:
-            if wasted == _MAX_WASTED_LOOKUPS or self._stopping.is_set():
+            if no_ops == _MAX_NO_OP_LOOKUPS or self._stopping.is_set():
                 return
             found = _list_full_nodes(client, field_selector=f"metadata.name={name}")
             with self._lock:
@@ -241,7 +242,7 @@ class NodeDirectory:
                 self._rechecks.discard(name)
             others = {other: ips for other, ips in self.addresses.items() if other != name}
             if not self._publish(others | found):
-                wasted += 1
+                no_ops += 1
 
     def _read_all(self, client: Client, requested: list[str], *, wants_control_plane: bool) -> None:
         """List all Nodes, and dequeue the pending lookups that the list has made unnecessary."""

@@ -1,6 +1,6 @@
-"""Track this node's *peers*: the other nodes that host Service endpoints.
+"""Track the peers of this node that host Service endpoints.
 
-A peer is probed at an *identifying* address: one that no other Node or local interface has, so that
+A peer is probed at an address that no other Node or local interface has, so that
 a reply proves that the peer itself is alive (see ``agent.failover.ejection.node_addresses``).
 """
 
@@ -53,11 +53,11 @@ class NodePeers:
         local_ips: Returns the IPs of this node's interfaces.
 
     Attributes:
-        addresses: Maps each peer's name to its identifying addresses, best first and never empty.
+        addresses: Maps each peer's name to its unique addresses, best first and never empty.
             A cloud provider can delete a dead Node while its endpoints still exist. Such a peer
             still needs to be probed, so we remember each address until another node reuses it.
-        unknown_names: The nodes that have endpoints but no identifying address.
-        other_nodes: The identifying addresses of all other Nodes that have any, whether or not they
+        unknown_names: The nodes that have endpoints but no unique address.
+        other_nodes: The unique addresses of all other Nodes that have any, whether or not they
             have endpoints.
     """
 
@@ -82,7 +82,7 @@ class NodePeers:
         self._poll_local_at = -math.inf
         self._is_directory_failing = False
         self._ownership = AddressOwnership()
-        self._owners: dict[str, str] = {}  # identifying address -> node name
+        self._owners: dict[str, str] = {}  # unique address -> node name
         self._unknown: set[str] = set()  # unknown_names, plus endpoint IPs with no known node
         self._recently_unknown: set[str] = set()
         self._second_lookup_at = math.inf
@@ -111,10 +111,10 @@ class NodePeers:
         return pods.union(self.addresses[name])
 
     def address_problems(self) -> dict[str, AddressProblem]:
-        """Map each of ``unknown_names`` to the reason why it has no identifying address."""
+        """Map each of ``unknown_names`` to the reason why it has no unique address."""
         absent = AddressProblem.UNREADABLE if self._is_directory_failing else AddressProblem.MISSING
         return {
-            name: AddressProblem.SHARED if name in self._ownership.identifying else absent
+            name: AddressProblem.SHARED if name in self._ownership.unique_ips else absent
             for name in self.unknown_names
         }
 
@@ -144,7 +144,7 @@ class NodePeers:
         return True
 
     def _update_ownership(self) -> None:
-        """Recompute the identifying addresses.
+        """Recompute the unique addresses.
 
         A Node whose address is newly found to be shared is fetched again, in case it has other
         addresses or our cached copy is stale.
@@ -153,7 +153,7 @@ class NodePeers:
         self._ownership.update(self._listed, self._local_ips)
         self.other_nodes = {
             name: ips
-            for name, ips in self._ownership.identifying.items()
+            for name, ips in self._ownership.unique_ips.items()
             if ips and name != self._own_name
         }
         newly_disputed = {name for name, _ in self._ownership.disputed - already_disputed}
@@ -163,7 +163,7 @@ class NodePeers:
     def _remembered_addresses(self) -> dict[str, tuple[str, ...]]:
         """Return the addresses of peers whose Node is gone, except those that have been reused."""
         remembered = {}
-        for name in self.addresses.keys() - self._ownership.identifying.keys():
+        for name in self.addresses.keys() - self._ownership.unique_ips.keys():
             if ips := tuple(ip for ip in self.addresses[name] if not self._ownership.is_in_use(ip)):
                 remembered[name] = ips
         return remembered

@@ -2,7 +2,7 @@
 
 Probing a node on the same link adds an entry to the kernel's neighbor table. Linux can't evict the
 entry while it considers the neighbor reachable, and once the table is full, it drops all packets
-to new neighbors. So what has to be limited is the number of *different* addresses in a period.
+to new neighbors. So what has to be limited is the number of distinct addresses in a period.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ _PINNED_SECONDS = 60.0
 #: default of 1,024 entries, that is 410 and 666 nodes a minute.
 _ROUTINE_SHARE = 0.4
 _URGENT_SHARE = 0.65
-#: A probe lasts at most four steps of the detector, so the burst also bounds the open sockets.
+#: A probe lasts at most four ticks of the detector, so the burst also bounds the open sockets.
 _PROBES_PER_SECOND = 100
 _BURST = 50
 

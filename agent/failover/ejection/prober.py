@@ -1,6 +1,6 @@
 """Probe whether the node at an IP address is alive.
 
-A *probe* starts with a ping. If there is no reply, it makes up to three more attempts, each with a
+A probe starts with a ping. If there is no reply, it makes up to three more attempts, each with a
 ping and a TCP connection. The target's kernel handles both itself, so it replies promptly even if
 its applications are overloaded. A refused connection also counts as a reply.
 
@@ -66,7 +66,7 @@ class _Probe(contextlib.ExitStack):
 
     @property
     def result(self) -> ProbeResult:
-        """The result so far, which is final once ``step`` has returned True."""
+        """The result so far, which is final once ``advance`` has returned True."""
         if self._errors & _REPLY_ERRNOS:
             return ProbeResult.REPLIED
         return ProbeResult.NOT_SENT if self._errors - _UNREACHABLE_ERRNOS else ProbeResult.NO_REPLY
@@ -76,7 +76,7 @@ class _Probe(contextlib.ExitStack):
         """Whether this node's own firewall or conntrack dropped one of the pings."""
         return errno.EPERM in self._errors
 
-    def step(self) -> bool:
+    def advance(self) -> bool:
         """Check for replies and make the next attempt if it is due. Return True when finished."""
         is_due = time.monotonic() >= self._next_attempt_at
         try:
@@ -165,12 +165,12 @@ class Prober:
         """Start probing an IP address, unless a probe of it is already in flight."""
         if ip not in self._probes:
             self._probes[ip] = _Probe(ip)
-            self._probes[ip].step()
+            self._probes[ip].advance()
             self._count(ip)
 
     def poll(self) -> dict[str, ProbeResult]:
         """Advance all probes and return the finished ones' results by IP. Call this every 0.1 s."""
-        results = {ip: probe.result for ip, probe in self._probes.items() if probe.step()}
+        results = {ip: probe.result for ip, probe in self._probes.items() if probe.advance()}
         for ip in results:
             with self._probes.pop(ip) as probe:
                 if probe.is_ping_dropped and not self._has_warned:
@@ -182,7 +182,7 @@ class Prober:
         return results
 
     def close(self) -> None:
-        """Abandon all probes in flight and close their sockets."""
+        """Cancel all probes in flight and close their sockets."""
         for probe in self._probes.values():
             probe.close()
         self._probes.clear()

@@ -3,7 +3,7 @@
 Each agent decides by itself, so two agents can disagree about a node.
 
 An unresponsive pod doesn't justify an ejection, since the cause could be a NetworkPolicy or the
-workload. It only makes its node a *suspect*, which triggers probes of the node itself. Each probe
+workload. It only makes its node a suspect, which triggers probes of the node itself. Each probe
 result, together with whether the node's pods have replied to clients, yields an ``_Event`` that
 moves the node between these states:
 
@@ -14,12 +14,12 @@ moves the node between these states:
 - PROBATION: Alive again and getting traffic, but may have rebooted and lost its pods.
 - SUSPENDED: Briefly ejected again, because none of its pods responded during probation.
 
-In a large cluster, a failed probe counts only if a *witness* (any other node) replied while the
-probe was in flight. If none did, this node considers itself *cut off* from the network. Without
+In a large cluster, a failed probe counts only if a witness (any other node) replied while the
+probe was in flight. If none did, this node assumes that it is isolated. Without
 witnesses, a brief failure of its own link would eject and then restore every node, rewriting every
 Service's rules twice.
 
-While any Service is at the level ``full``, an ejected node is *confirmed dead*, and loses that
+While any Service is at the level ``full``, an ejected node is confirmed dead, and loses that
 Service's connections, once it has failed every probe for five seconds. In a cluster of any size,
 each of those probes needs a witness.
 """
@@ -55,19 +55,19 @@ _SUSPENSION_SECONDS = 6.0
 #: If this many probes fail in a row while the node's pods keep responding, assume that a firewall
 #: is dropping the probes.
 _FIREWALL_THRESHOLD = 3
-#: This many dead nodes suggest a rack or zone outage, and trigger a *sweep*: one probe of every
-#: healthy node. Otherwise each remaining dead node would go unnoticed until a client ran into it.
-_SWEEP_THRESHOLD = 10
+#: This many dead nodes suggest a rack or zone outage, so every healthy node is probed once.
+#: Otherwise each remaining dead node would go unnoticed until a client ran into it.
+_ZONE_OUTAGE_THRESHOLD = 10
 #: No witness is required if there are at most this many other nodes, because so few nodes really
 #: can all fail at once.
 _SMALL_CLUSTER_PEERS = 10
-#: A witness must reply within this many calls to ``step`` (0.1 s apart) after a suspect's probe
+#: A witness must reply within this many calls to ``tick`` (0.1 s apart) after a suspect's probe
 #: starts. A probe sends its last packet after 0.5 s, so such a reply shows that our own link was up
 #: in time. A later reply could mean that the link came back after all the packets were lost.
-_WITNESS_STEPS = 4
+_WITNESS_TICKS = 4
 #: Number of nodes sampled at random each time witnesses are needed.
 _WITNESS_SAMPLE_SIZE = 3
-#: How long failed probes are ignored after this node was cut off. Once the link is back, Linux
+#: How long failed probes are ignored after this node was isolated. Once the link is back, Linux
 #: retries neighbor resolution once a second, so some nodes become reachable later than others.
 _RECONNECT_SECONDS = 1.5
 #: How long a probe can go unanswered before we ask the API server whether the node's IP has
@@ -142,8 +142,8 @@ _TRANSITIONS: dict[NodeState, dict[_Event, NodeState]] = {
         _Event.TIMEOUT: NodeState.PROBATION,
     },
 }
-#: Nodes in these states are probed only on demand, as suspects or witnesses or in a sweep. Nodes in
-#: any other state are probed periodically.
+#: Nodes in these states are probed only on demand, as suspects or witnesses or after a zone outage.
+#: Nodes in any other state are probed periodically.
 _IN_SERVICE = frozenset({NodeState.ANSWERING, NodeState.PROBATION})
 _RECOVERING = frozenset({NodeState.PROBATION, NodeState.SUSPENDED})
 
@@ -157,7 +157,7 @@ class _Probe:
     #: brief suspension into a full ejection.
     is_decisive: bool
     is_witnessed: bool = False
-    steps: int = 0
+    ticks: int = 0
 
 
 @dataclass(slots=True)
@@ -247,7 +247,7 @@ class NodeDetector:
 
     Attributes:
         is_busy: Whether a probe is in flight or waiting, or any node is a suspect. While this is
-            true, ``step`` should be called every 0.1 s.
+            true, ``tick`` should be called every 0.1 s.
     """
 
     def __init__(
@@ -268,20 +268,20 @@ class NodeDetector:
         self._has_replied = has_replied
         self._clock = clock
         self._nodes: dict[str, _Node] = {}
-        #: Nodes that have a new IP, have a probe in flight, or aren't ANSWERING. ``step`` visits
+        #: Nodes that have a new IP, have a probe in flight, or aren't ANSWERING. ``tick`` visits
         #: only these and the suspects.
         self._active: set[str] = set()
         #: Nodes still waiting for a one-off probe, after a mass outage or a call to ``check``.
-        self._sweep: set[str] = set()
+        self._to_probe_once: set[str] = set()
         self._dead_count = 0
         self._is_large_cluster = False
         self._last_replied: str | None = None
-        self._cut_off_until = -math.inf
+        self._isolated_until = -math.inf
 
     @property
-    def is_cut_off(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether ejections are paused because this node could not reach any witness."""
-        return self._clock() < self._cut_off_until
+        return self._clock() < self._isolated_until
 
     def states(self) -> dict[str, NodeState]:
         """Return the state of each node that has endpoints, keyed by node name."""
@@ -294,9 +294,9 @@ class NodeDetector:
 
     def check(self, ips: Collection[str]) -> None:
         """Treat the nodes of the given endpoint IPs as suspects for one probe."""
-        self._sweep |= self._peers.nodes_of(ips)
+        self._to_probe_once |= self._peers.nodes_of(ips)
 
-    def step(
+    def tick(
         self,
         results: Mapping[str, ProbeResult],
         unresponsive: Mapping[str, float] | None,
@@ -305,7 +305,7 @@ class NodeDetector:
         """Process finished probes and expired timers, and start the probes that are due.
 
         Args:
-            results: The probes that have finished since the last step, keyed by IP address.
+            results: The probes that have finished since the last tick, keyed by IP address.
             unresponsive: Maps endpoint IPs to how long they have been unresponsive, in
                 seconds. None means that this is unknown, which makes every node a suspect.
             sample: If ``unresponsive`` is None, the unresponsive endpoint IPs that are known.
@@ -317,7 +317,7 @@ class NodeDetector:
         if has_changed:
             self._sync_with_peers()
         urgent = self._peers.nodes_of(unresponsive or sample)
-        suspects = set(self._nodes) if unresponsive is None else urgent | self._sweep
+        suspects = set(self._nodes) if unresponsive is None else urgent | self._to_probe_once
         nodes = [self._nodes[name] for name in self._active | suspects]
 
         for node in nodes:
@@ -349,17 +349,17 @@ class NodeDetector:
                 self._active.add(name)
         self._nodes = nodes
         self._active.intersection_update(nodes)
-        self._sweep.intersection_update(nodes)
+        self._to_probe_once.intersection_update(nodes)
 
     def _count_nodes(self) -> None:
-        """Decide whether witnesses are required, and start a sweep if enough nodes have died."""
+        """Decide whether witnesses are required, and probe all nodes once if many have died."""
         nodes = self._nodes.values()
         reachable = sum(node.state is not NodeState.UNANSWERED for node in nodes)
         self._is_large_cluster = reachable > _SMALL_CLUSTER_PEERS
 
         dead_count = sum(node.state.is_dead for node in nodes)
-        if self._dead_count < _SWEEP_THRESHOLD <= dead_count:
-            self._sweep = {node.name for node in nodes if node.state in _IN_SERVICE}
+        if self._dead_count < _ZONE_OUTAGE_THRESHOLD <= dead_count:
+            self._to_probe_once = {node.name for node in nodes if node.state in _IN_SERVICE}
         self._dead_count = dead_count
 
     # From probe results to events --------------------------------------------------------
@@ -430,13 +430,13 @@ class NodeDetector:
 
         if self._is_large_cluster and not probe.is_witnessed:
             # Witnesses are only sought for probes that decide on an ejection. For any other probe,
-            # having no witness is normal and doesn't mean that this node is cut off.
+            # having no witness is normal and doesn't mean that this node is isolated.
             if probe.is_decisive:
-                self._cut_off_until = self._clock() + _RECONNECT_SECONDS
+                self._isolated_until = self._clock() + _RECONNECT_SECONDS
             return None
 
-        # Ignore a probe that started while this node was cut off.
-        return _Event.NODE_DOWN if node.probed_at >= self._cut_off_until else None
+        # Ignore a probe that started while this node was isolated.
+        return _Event.NODE_DOWN if node.probed_at >= self._isolated_until else None
 
     # Starting probes ---------------------------------------------------------------------
 
@@ -444,20 +444,20 @@ class NodeDetector:
         """Look for evidence that this node's own link works while probes are in flight.
 
         A reply from any node (``has_reply``) is such evidence for all recently started probes.
-        If a suspect's probe has been in flight for a whole step and no node has replied, start
+        If a suspect's probe has been in flight for a whole tick and no node has replied, start
         probing witnesses. A healthy suspect replies sooner, so false alarms cause no extra probes.
         """
         waited = []
         for node in nodes:
             if not (probe := node.probe):
                 continue
-            probe.steps += 1
-            if probe.steps <= _WITNESS_STEPS and has_reply:
+            probe.ticks += 1
+            if probe.ticks <= _WITNESS_TICKS and has_reply:
                 probe.is_witnessed = True
             is_unconfirmed = node.state.is_dead and not node.is_confirmed_dead
             needs_witness = probe.is_decisive or (is_unconfirmed and self._confirms_deaths())
-            if needs_witness and probe.steps < _WITNESS_STEPS and not probe.is_witnessed:
-                waited.append(probe.steps)
+            if needs_witness and probe.ticks < _WITNESS_TICKS and not probe.is_witnessed:
+                waited.append(probe.ticks)
         if waited:
             # Suspects already get as many probes as is safe, so use them only as a last resort.
             self._probe_witnesses(suspects, may_use_suspects=max(waited) > 1)
@@ -519,7 +519,7 @@ class NodeDetector:
         node.probed_at = self._clock()
         self._active.add(node.name)
         if is_suspect:
-            self._sweep.discard(node.name)
+            self._to_probe_once.discard(node.name)
 
     def _look_up_if_overdue(self, node: _Node) -> None:
         """Ask the API server whether a node that is slow to reply has changed its address."""

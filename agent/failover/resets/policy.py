@@ -1,15 +1,15 @@
 """Decide which established TCP connections to reset.
 
-A connection is *stalled* if its client has sent data that the endpoint hasn't acknowledged. An
-endpoint is *abandoned* if it is gone, or terminating and no longer serving, and its Service port
-has another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing
-is reset until a connection has been stalled on one for ten seconds, with no reply to any client.
-The client's other connections share that timer, so that its pool waits only once. Other clients
-don't, because a client that a NetworkPolicy denies can stall on a healthy pod.
+A stalled connection can be reset once its endpoint has been replaced: it is gone, or terminating
+and no longer serving, and its Service port has another ready endpoint. Most replaced endpoints are
+healthy pods that are draining, so nothing is reset until a connection has been stalled on one for
+ten seconds, with no reply to any client. The client's other connections share that timer, so that
+its pool waits only once. Other clients don't, because a client that a NetworkPolicy denies can
+stall on a healthy pod.
 
-A Service at the level ``full`` prefers a quick recovery to its sessions. Its unready endpoints are
-abandoned too, and all of its connections to a node are reset once ``NodeDetector`` has confirmed
-that the node is dead.
+A Service at the level ``full`` prefers a quick recovery to its sessions. Its unready endpoints
+count as replaced too, and all of its connections to a node are reset once ``NodeDetector`` has
+confirmed that the node is dead.
 """
 
 import math
@@ -58,7 +58,7 @@ class Stall(NamedTuple):
 
 
 class _Wait:
-    """One connection's wait for an abandoned endpoint. Times are in monotonic seconds."""
+    """One connection's wait for a replaced endpoint. Times are in monotonic seconds."""
 
     def __init__(self, stall: Stall, now: float) -> None:
         self.since = now
@@ -92,10 +92,10 @@ class _Wait:
 
 
 class StallTimer:
-    """Measures how long each abandoned endpoint of a Service port has kept each client stalled."""
+    """Measures how long each replaced endpoint of a Service port has kept each client stalled."""
 
-    def __init__(self, is_abandoned: Callable[[tuple[str, int], str], bool]) -> None:
-        self._is_abandoned = is_abandoned
+    def __init__(self, is_replaced: Callable[[tuple[str, int], str], bool]) -> None:
+        self._is_replaced = is_replaced
         #: The timers that have run out, and when each last had a stalled connection.
         self._run_out: dict[TimerKey, float] = {}
         self._waits: dict[SetKey, _Wait] = {}
@@ -120,7 +120,7 @@ class StallTimer:
         self._run_out = {key: at for key, at in self._run_out.items() if key.endpoint_ip not in ips}
 
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
-        """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
+        """Return the connections to reset, given all that are stalled on a replaced endpoint."""
         self._renew_or_forget(stalls, now)
         previous, self._waits = self._waits, {}
         due = {}
@@ -143,8 +143,8 @@ class StallTimer:
         for key, last in list(self._run_out.items()):
             # A silence that was still brief at ``last`` isn't the one that ran out the timer.
             has_replied = key in latest and last - latest[key].silent_since < _REPLY_SECONDS
-            is_abandoned = self._is_abandoned(key.service_address, key.endpoint_ip)
-            if has_replied or not is_abandoned or now - last >= _RETENTION_SECONDS:
+            is_replaced = self._is_replaced(key.service_address, key.endpoint_ip)
+            if has_replied or not is_replaced or now - last >= _RETENTION_SECONDS:
                 del self._run_out[key]
             elif key in latest:
                 self._run_out[key] = max(last, latest[key].sent_at)
@@ -157,7 +157,7 @@ class ResetPolicy:
         self._node_level = node_level
         self._removed = removed
 
-    def is_abandoned(self, destination: PortEndpoints, ip: str) -> bool:
+    def is_replaced(self, destination: PortEndpoints, ip: str) -> bool:
         """Return whether stalled connections from a Service port to ``ip`` may be reset."""
         level = destination.port.failover_on(self._node_level)
         if level < FailoverLevel.EJECT or destination.serving_endpoint(ip):

@@ -105,7 +105,7 @@ class Resetter(Worker):
         self._dead_nodes = dead_nodes
         self._can_reset = can_reset
         self._submit = submit
-        self._timer = StallTimer(self._is_abandoned)
+        self._timer = StallTimer(self._is_replaced)
         self._scanned_nodes = frozenset[str]()
         self._needs_rescan = threading.Event()
         self._socket = PersistentSocket()
@@ -158,8 +158,7 @@ class Resetter(Worker):
             entries = {
                 connection: entry
                 for connection, entry in conntrack.unacknowledged(self._family, list(sent_at))
-                if self._is_abandoned(entry.destination, entry.endpoint[0])
-                and _is_resettable(entry)
+                if self._is_replaced(entry.destination, entry.endpoint[0]) and _is_resettable(entry)
             }
             # Read these last, so that even a reply that has only just arrived prevents the reset.
             ips = {entry.endpoint[0] for entry in entries.values()}
@@ -177,9 +176,9 @@ class Resetter(Worker):
                 stalls[connection] = Stall(timer, silent_since[ip], sent_at[connection])
         return [entries[connection] for connection in self._timer.expired(stalls, time.monotonic())]
 
-    def _is_abandoned(self, address: tuple[str, int], ip: str) -> bool:
+    def _is_replaced(self, address: tuple[str, int], ip: str) -> bool:
         destination = self.destinations.at("tcp", address)
-        return destination is not None and self._policy.is_abandoned(destination, ip)
+        return destination is not None and self._policy.is_replaced(destination, ip)
 
     def _reset(self, entries: list[ConntrackEntry]) -> None:
         errors = []

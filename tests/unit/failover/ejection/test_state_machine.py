@@ -26,8 +26,8 @@ from agent.proxy.state.ejection import NodeState
 from tests.support.destinations import A, B, C, PeersHarness, on
 
 RED, BLUE, NEW = "192.0.2.2", "192.0.2.3", "192.0.2.4"
-#: Seconds between detector steps. A power of two avoids rounding errors in the clock.
-STEP = 0.125
+#: Seconds between detector ticks. A power of two avoids rounding errors in the clock.
+TICK = 0.125
 #: Seconds until a probe times out.
 PROBE = 1.0
 #: Seconds from the start of a probe until it sends its last packet.
@@ -55,7 +55,7 @@ class Network(PeersHarness):
         self.confirms_deaths = confirms_deaths
         self.unreachable: set[str] = set()
         self.unresponsive: Collection[str] | None = ()
-        self.unresponsive_seconds = STEP
+        self.unresponsive_seconds = TICK
         self.replied_at: dict[str, float] = {}
         self.probes: Counter[str] = Counter()
         self.history: list[tuple[float, str]] = []
@@ -82,20 +82,20 @@ class Network(PeersHarness):
         self.unresponsive = [A]
 
     def run(self, seconds: float, *, replying: str = "") -> set[NodeState]:
-        """Step the detector for ``seconds``, and return every state that node red had after a step.
+        """Run the detector for ``seconds``, and return every state that node red had after a tick.
 
         ``replying`` is the IP of an endpoint that keeps replying to clients during that time.
         """
         states = set()
-        for _ in range(round(seconds / STEP)):
-            self.clock.now += STEP
+        for _ in range(round(seconds / TICK)):
+            self.clock.now += TICK
             self.replied_at[replying] = self.clock()
             unresponsive = (
                 None
                 if self.unresponsive is None
                 else dict.fromkeys(self.unresponsive, self.unresponsive_seconds)
             )
-            self.detector.step(self._take_finished_probes(), unresponsive, self.sample)
+            self.detector.tick(self._take_finished_probes(), unresponsive, self.sample)
             states.add(self.red)
         return states
 
@@ -106,7 +106,7 @@ class Network(PeersHarness):
         results = {}
         for ip, started_at in self._running.items():
             age = self.clock() - started_at
-            if ip not in self.unreachable and age <= LAST_PACKET + STEP:
+            if ip not in self.unreachable and age <= LAST_PACKET + TICK:
                 results[ip] = ProbeResult.REPLIED
             elif age >= PROBE:
                 results[ip] = self.failure
@@ -140,7 +140,7 @@ def _ejected(network: Network) -> Network:
     Its endpoints get no more traffic, so none of them is reported as unresponsive.
     """
     network.kill_red()
-    network.run(STEP + PROBE)
+    network.run(TICK + PROBE)
     network.unresponsive = ()
     return network
 
@@ -165,12 +165,12 @@ def test_opened_firewall_is_noticed_within_a_minute() -> None:
     network.unreachable = {RED}
     network.run(600)
     network.unreachable = set()
-    assert NodeState.ANSWERING in network.run(60 + STEP)
+    assert NodeState.ANSWERING in network.run(60 + TICK)
 
 
 def test_node_without_an_address_counts_as_unanswered(network: Network) -> None:
     network.put(on("red", A), on("invented", B))
-    network.run(STEP)
+    network.run(TICK)
     assert network.detector.states()["invented"] is NodeState.UNANSWERED
 
 
@@ -180,10 +180,10 @@ def test_healthy_suspect_is_probed_once_a_second_but_not_ejected(network: Networ
     assert network.probes == {RED: 1 + 60, BLUE: 1}
 
 
-@pytest.mark.parametrize("steps", [0, 1, 7])
-def test_false_alarms_delay_a_probe_by_at_most_a_second(network: Network, steps: int) -> None:
+@pytest.mark.parametrize("ticks", [0, 1, 7])
+def test_false_alarms_delay_a_probe_by_at_most_a_second(network: Network, ticks: int) -> None:
     network.unresponsive = [B]
-    network.run(10 + steps * STEP)
+    network.run(10 + ticks * TICK)
     network.kill_red()
     assert NodeState.EJECTED in network.run(1 + PROBE)
 
@@ -191,7 +191,7 @@ def test_false_alarms_delay_a_probe_by_at_most_a_second(network: Network, steps:
 def test_dead_node_is_ejected_even_if_unresponsive_endpoints_are_unknown(network: Network) -> None:
     network.unreachable = {RED}
     network.unresponsive = None
-    assert NodeState.EJECTED in network.run(STEP + PROBE)
+    assert NodeState.EJECTED in network.run(TICK + PROBE)
 
 
 def add_zone(network: Network, size: int = 60) -> tuple[list[str], list[str]]:
@@ -226,10 +226,10 @@ def test_ten_dead_nodes_trigger_a_probe_of_every_node(
     assert sum(state.is_dead for state in network.detector.states().values()) == ejected
 
 
-def test_sweep_costs_a_healthy_node_one_probe(network: Network) -> None:
+def test_zone_outage_costs_a_healthy_node_one_probe(network: Network) -> None:
     """Ten dead nodes suggest a zone outage, so every healthy node is probed once.
 
-    Node red should get two probes: one at startup and one from the sweep. To keep red from also
+    Node red should get two probes: one at startup and one after the outage. To keep red from also
     being probed as a witness, the test makes another healthy node a suspect. That node replies to
     its probes, so the detector needs no other witness.
     """
@@ -252,22 +252,22 @@ def test_unreachable_peers_are_all_ejected_only_in_a_small_cluster(
     assert network.count(NodeState.EJECTED) == ejected
 
 
-@pytest.mark.parametrize("steps", range(1, 26))
-def test_link_outage_of_any_length_ejects_nothing(network: Network, steps: int) -> None:
+@pytest.mark.parametrize("ticks", range(1, 26))
+def test_link_outage_of_any_length_ejects_nothing(network: Network, ticks: int) -> None:
     nodes, _ = add_zone(network)
     network.unreachable = {RED, *nodes}
     network.unresponsive = [A]
-    states = network.run(steps * STEP)
+    states = network.run(ticks * TICK)
     network.unreachable = set()
     assert states | network.run(5) == {NodeState.ANSWERING}
 
 
-@pytest.mark.parametrize("steps", range(8))
-def test_slow_arp_after_a_link_outage_ejects_nothing(network: Network, steps: int) -> None:
+@pytest.mark.parametrize("ticks", range(8))
+def test_slow_arp_after_a_link_outage_ejects_nothing(network: Network, ticks: int) -> None:
     nodes, _ = add_zone(network)
     network.unreachable = {RED, *nodes}
     network.unresponsive = [A]
-    network.run(3 + steps * STEP)
+    network.run(3 + ticks * TICK)
     network.unreachable = {RED}
     states = network.run(1)
     network.unreachable = set()
@@ -277,7 +277,7 @@ def test_slow_arp_after_a_link_outage_ejects_nothing(network: Network, steps: in
 def test_witnesses_do_not_delay_an_ejection(network: Network) -> None:
     add_zone(network)
     network.kill_red()
-    assert NodeState.EJECTED in network.run(STEP + PROBE)
+    assert NodeState.EJECTED in network.run(TICK + PROBE)
 
 
 def test_false_alarms_need_no_witnesses(network: Network) -> None:
@@ -288,7 +288,7 @@ def test_false_alarms_need_no_witnesses(network: Network) -> None:
 
 
 def test_probes_are_rate_limited(network: Network) -> None:
-    """The test runs for eight steps: one for the burst of 50, and seven that allow 12.5 each."""
+    """The test runs for eight ticks: one for the burst of 50, and seven that allow 12.5 each."""
     nodes, _ = add_zone(network, 250)
     assert sum(network.probes[ip] for ip in nodes) == 137
 
@@ -335,7 +335,7 @@ def test_known_suspect_does_not_wait_for_routine_probes(
 
     network.unreachable = {nodes[victim]}
     network.sample = [pods[victim]]
-    network.run(STEP + PROBE)
+    network.run(TICK + PROBE)
     assert network.count(NodeState.EJECTED) == 1
 
 
@@ -367,7 +367,7 @@ def test_node_that_was_reachable_only_at_its_second_ip_can_be_ejected() -> None:
     network.run(5)
     network.unreachable = {NEW, RED}
     network.unresponsive = [A]
-    assert NodeState.EJECTED in network.run(STEP + PROBE)
+    assert NodeState.EJECTED in network.run(TICK + PROBE)
 
 
 @pytest.fixture(name="rebooted")
@@ -412,7 +412,7 @@ def test_one_responding_pod_ends_a_probation(rebooted: Network) -> None:
 
 def test_unresponsive_pods_cannot_prolong_a_probation(rebooted: Network) -> None:
     rebooted.unresponsive = [A]
-    rebooted.run(60 + STEP)
+    rebooted.run(60 + TICK)
     assert rebooted.run(600) == {NodeState.ANSWERING}
 
 
@@ -430,11 +430,11 @@ def test_node_is_not_suspended_if_unresponsive_endpoints_are_unknown(rebooted: N
 
 def test_reply_to_a_probe_restores_the_node(ejected: Network) -> None:
     ejected.unreachable = set()
-    assert NodeState.PROBATION in ejected.run(0.5 + STEP)
+    assert NodeState.PROBATION in ejected.run(0.5 + TICK)
 
 
 def test_endpoint_reply_between_two_probes_restores_the_node(ejected: Network) -> None:
-    ejected.run(STEP, replying=B)
+    ejected.run(TICK, replying=B)
     assert NodeState.PROBATION in ejected.run(1.5)
 
 
@@ -450,7 +450,7 @@ def test_late_endpoint_reply_delays_each_ejection_by_only_one_probe(network: Net
 def test_stray_replies_from_a_dead_node_are_not_mistaken_for_a_firewall(ejected: Network) -> None:
     ejected.unresponsive = [A]
     for _ in range(5):
-        ejected.run(STEP, replying=B)
+        ejected.run(TICK, replying=B)
         ejected.run(4)
         assert ejected.red is NodeState.EJECTED
 
@@ -463,7 +463,7 @@ def test_node_behind_a_new_firewall_becomes_unanswered_instead_of_ejected(networ
 
 
 def test_ejected_node_is_put_on_trial_after_two_minutes(ejected: Network) -> None:
-    assert ejected.run(120 - STEP) == {NodeState.EJECTED}
+    assert ejected.run(120 - TICK) == {NodeState.EJECTED}
     ejected.run(1.5)
     assert ejected.run(60) == {NodeState.ON_TRIAL}
 
@@ -527,7 +527,7 @@ def test_ejected_node_is_looked_up_four_times(ejected: Network) -> None:
 
 def test_node_without_endpoints_is_forgotten(ejected: Network) -> None:
     ejected.put(on("blue", C))
-    assert ejected.detector.step({}, {A: STEP})
+    assert ejected.detector.tick({}, {A: TICK})
     assert list(ejected.detector.states()) == ["blue"]
 
 
@@ -544,7 +544,7 @@ def test_node_is_confirmed_dead_after_failing_probes_for_five_seconds(full: Netw
     full.kill_red()
     full.run(5.5)
     assert full.detector.confirmed_dead() == []
-    full.run(STEP)
+    full.run(TICK)
     assert full.detector.confirmed_dead() == ["red"]
 
 
@@ -592,13 +592,13 @@ def test_small_cluster_ejects_without_a_witness_but_confirms_nothing(full: Netwo
     assert (full.red, full.detector.confirmed_dead()) == (NodeState.EJECTED, [])
 
 
-@pytest.mark.parametrize("steps", range(12))
+@pytest.mark.parametrize("ticks", range(12))
 def test_node_that_is_last_to_reply_after_a_link_outage_is_not_confirmed_dead(
-    full: Network, steps: int
+    full: Network, ticks: int
 ) -> None:
     full.unresponsive = [A, C]
     full.unreachable = {RED, BLUE}
-    full.run(10 + steps * STEP)
+    full.run(10 + ticks * TICK)
     full.unreachable = {RED}
     full.run(4)
     assert full.detector.confirmed_dead() == []

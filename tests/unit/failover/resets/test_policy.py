@@ -35,9 +35,9 @@ class Services(IndexedStore):
         self.removed = RemovedEndpoints(NodeEndpoints(), Clock())
         self.policy = ResetPolicy(level, self.removed)
 
-    def is_abandoned(self, ip: str) -> bool:
+    def is_replaced(self, ip: str) -> bool:
         (destination,) = self.destinations.of_service(WEB)
-        return self.policy.is_abandoned(destination, ip)
+        return self.policy.is_replaced(destination, ip)
 
     def is_on_red(self, ip: str) -> bool:
         (destination,) = self.destinations.of_service(WEB)
@@ -58,12 +58,12 @@ class Services(IndexedStore):
         pytest.param([B], {"failover": "retry"}, False, id="opted-out"),
     ],
 )
-def test_endpoint_is_abandoned_once_removed_and_replaced(
+def test_endpoint_is_replaced_once_removed_if_another_is_ready(
     level: FailoverLevel, endpoints: list[Any], options: dict[str, Any], *, expected: bool
 ) -> None:
     services = Services(level)
     services.put(*endpoints, **options)
-    assert services.is_abandoned(A) is expected
+    assert services.is_replaced(A) is expected
 
 
 @pytest.mark.parametrize(
@@ -75,35 +75,35 @@ def test_endpoint_is_abandoned_once_removed_and_replaced(
         (FailoverLevel.FULL, "", True),
     ],
 )
-def test_unready_endpoint_is_abandoned_only_at_full(
+def test_unready_endpoint_is_replaced_only_at_full(
     level: FailoverLevel, annotation: str, *, expected: bool
 ) -> None:
     services = Services(level)
     services.put(on("red", A, **UNREADY), B, failover=annotation)
-    assert services.is_abandoned(A) is expected
+    assert services.is_replaced(A) is expected
 
 
-def test_unready_endpoint_is_not_abandoned_if_its_ip_is_terminating_on_another_port() -> None:
+def test_unready_endpoint_is_not_replaced_if_its_ip_is_terminating_on_another_port() -> None:
     services = Services(FailoverLevel.EJECT)
     services.put(on("red", A, **TERMINATED), B)
     ports = [{"name": "http", "port": 9090}]
     services.store.put_slice(endpoint_slice(on("red", A, **UNREADY), name="other", ports=ports))
     services.sync()
-    assert not services.is_abandoned(A)
+    assert not services.is_replaced(A)
 
 
 def test_unready_endpoint_past_the_size_limit_is_not_mistaken_for_a_removed_one() -> None:
     services = Services(FailoverLevel.EJECT)
     ready = (f"10.2.{number // 256}.{number % 256}" for number in range(MAX_SERVICE_ENDPOINTS))
     services.put(on("red", A, **UNREADY), *ready)
-    assert not services.is_abandoned(A)
+    assert not services.is_replaced(A)
 
 
-def test_ejected_endpoint_is_not_abandoned() -> None:
+def test_ejected_endpoint_is_not_replaced() -> None:
     services = Services(FailoverLevel.EJECT)
     services.put(A, B)
     services.eject([A])
-    assert not services.is_abandoned(A)
+    assert not services.is_replaced(A)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_tenant_cannot_place_another_services_endpoint_on_a_dead_node() -> None:
 
 
 def new_timer() -> StallTimer:
-    return StallTimer(is_abandoned=lambda _address, _ip: True)
+    return StallTimer(is_replaced=lambda _address, _ip: True)
 
 
 def first_expiry(stall: Stall) -> int | None:
