@@ -31,7 +31,7 @@ class PreparedNode:
     """A node that is ready for Service rules, and what the checks found out about it.
 
     Attributes:
-        mode: The configured proxy mode, which has been probed.
+        mode: The configured proxy mode, whose capabilities are known.
         families: The IP families to serve.
     """
 
@@ -56,22 +56,22 @@ def prepare(config: Config, is_stopping: Callable[[], bool]) -> PreparedNode:
     """
     settings = node_settings(config)
     mode = configured_mode(config, SubprocessRunner())
-    capabilities = probe(mode, is_stopping)
+    capabilities = detect_capabilities(mode, is_stopping)
     families = select_families(config, capabilities.missing)
     facts_reader = write_kernel_settings(config, mode, capabilities.missing)
     mode_differences.prepare_to_leave_ipvs_mode()
     return PreparedNode(config, settings, mode, capabilities, families, facts_reader)
 
 
-def probe(mode: ProxyMode, is_stopping: Callable[[], bool]) -> Capabilities:
+def detect_capabilities(mode: ProxyMode, is_stopping: Callable[[], bool]) -> Capabilities:
     """Detect which of the proxy mode's features and IP families work on this node.
 
     Transient failures, such as timeouts and xtables lock contention, are retried every second until
-    ``is_stopping`` returns True. Any other error from ``mode.probe`` propagates.
+    ``is_stopping`` returns True. Any other error from ``mode.detect_capabilities`` propagates.
     """
     while True:
         try:
-            return mode.probe()
+            return mode.detect_capabilities()
         except KernelError as error:
             if not error.is_transient or is_stopping():
                 raise

@@ -29,14 +29,14 @@ def choose_mode(loaded: LoadedConfig) -> LoadedConfig:
     mode = configured_mode(loaded.config, SubprocessRunner())
     try:
         mode.require_programs()
-        if not has_net_admin():  # ``mode.probe`` would fail even on a node that supports nftables
+        if not has_net_admin():  # the check below would fail even on a node that supports nftables
             return _with_warning(
                 loaded,
                 f"cannot check without the NET_ADMIN capability whether this node supports"
                 f" {mode.name} mode, which replaces ipvs mode; assuming that it does",
             )
         with logs.silenced():
-            mode.probe()
+            mode.detect_capabilities()
     except KernelError as error:
         if error.is_transient:
             return _with_warning(

@@ -54,7 +54,7 @@ class NftablesMode:
         """Return ``nftables``. Unlike iptables mode, this mode has no choice of backends."""
         return self.name
 
-    def probe(self) -> Capabilities:
+    def detect_capabilities(self) -> Capabilities:
         """Detect and log the usable IP families by running ``nft --check`` on a sample table.
 
         Raises:

@@ -64,7 +64,7 @@ class ProxyMode(Protocol):
             HostError: No backend is usable.
         """
 
-    def probe(self) -> Capabilities:
+    def detect_capabilities(self) -> Capabilities:
         """Detect and log which of the mode's features and IP families work on this node.
 
         Raises:
@@ -77,7 +77,7 @@ class ProxyMode(Protocol):
         """Install the rule that drops packets from other hosts to 127.0.0.0/8.
 
         The rule makes the ``route_localnet`` sysctl safe to enable. This method works even if
-        ``probe`` hasn't been called.
+        ``detect_capabilities`` hasn't been called.
         """
 
     def kernel_facts(self, family: Family, facts: KernelFacts, /) -> KernelFacts:

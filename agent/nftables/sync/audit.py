@@ -91,7 +91,7 @@ class Audit(TableChecks):
             if self._clock() >= self._compare_at:
                 yield from self._compare_within_budget(commits)
             else:
-                self.is_round_incomplete = True
+                self.is_cycle_incomplete = True
         yield from self._count_elements()
         yield from self._count_rules()
 

@@ -27,7 +27,7 @@ from agent.nftables.rules import chains
 from agent.nftables.rules.chains import EntryChain
 from agent.nftables.rules.table_content import Commands, DesiredTable, TableContent
 from agent.proxy.cluster.objects import Key
-from agent.proxy.sync.transactions import Step
+from agent.proxy.sync.transactions import Operation
 
 _VERDICT_MAPS = (
     chains.SERVICES,
@@ -47,10 +47,10 @@ Element = tuple[str, str]
 
 
 def nft_operation(
-    commands: str, service: Key | None = None, parts: Iterable[Step[str]] | None = None
-) -> Step[str]:
+    commands: str, service: Key | None = None, parts: Iterable[Operation[str]] | None = None
+) -> Operation[str]:
     """Wrap an nft(8) script that adds rules or elements for ``service``, if any."""
-    return Step(commands, len(commands), [service] if service else (), parts or None)
+    return Operation(commands, len(commands), [service] if service else (), parts or None)
 
 
 def skeleton(table: DesiredTable) -> str:
@@ -102,7 +102,7 @@ class UpdatePlanner:
         self._new = new
         self._endpoint_maps = chains.endpoint_maps(old.elements | new.elements)
 
-    def writes(self, services: Iterable[Key]) -> Iterator[Step[str]]:
+    def writes(self, services: Iterable[Key]) -> Iterator[Operation[str]]:
         """Yield the operations that put the new content into effect.
 
         ``services`` must list the Services in ``new``. Apply the operations in order, followed by
@@ -129,7 +129,7 @@ class UpdatePlanner:
             yield nft_operation(f"flush set {self._name} {name}\n")
         yield from self._elements(owners)
 
-    def deletions(self) -> Iterator[Step[str]]:
+    def deletions(self) -> Iterator[Operation[str]]:
         """Yield operations that delete the elements, chains and sets that are now unused."""
         old = self._old
         new = self._new
@@ -144,7 +144,7 @@ class UpdatePlanner:
         for name in sorted(old.sets - new.sets):
             yield nft_operation(f"delete set {self._name} {name}\n")
 
-    def _sets(self, names: Iterable[str], service: Key | None = None) -> Iterator[Step[str]]:
+    def _sets(self, names: Iterable[str], service: Key | None = None) -> Iterator[Operation[str]]:
         """Yield an operation to create each of the named sets and maps that doesn't exist yet."""
         node = self._table.node
         for name in names:
@@ -153,7 +153,7 @@ class UpdatePlanner:
                 commands.declare(chains.declaration(node.family, name))
                 yield nft_operation(commands.text(), service)
 
-    def _chains(self, names: Iterable[str], service: Key | None) -> Iterator[Step[str]]:
+    def _chains(self, names: Iterable[str], service: Key | None) -> Iterator[Operation[str]]:
         """Yield an operation to write each of the named chains that is new or has changed."""
         for name in names:
             chain = self._new.chains.get(name)
@@ -173,7 +173,7 @@ class UpdatePlanner:
                 ]
             yield nft_operation(empty + "".join(rules), service, parts)
 
-    def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Step[str]]:
+    def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Operation[str]]:
         """Yield the operations that write map and set elements.
 
         There is one operation for each changed destination, and one for each element added to the
@@ -207,12 +207,14 @@ class UpdatePlanner:
         protocols = [_PROTOCOL_NAMES.get(field, field) for field in fields[-2:-1]]
         return (*fields[:-2], *protocols, fields[-1])
 
-    def _set_additions(self, name: str) -> Iterator[Step[str]]:
+    def _set_additions(self, name: str) -> Iterator[Operation[str]]:
         for key in self._new.elements.get(name, {}):
             if key not in self._old.elements.get(name, {}):
                 yield nft_operation(self._element_commands([(name, key)]))
 
-    def _destination_operation(self, elements: Sequence[Element], service: Key | None) -> Step[str]:
+    def _destination_operation(
+        self, elements: Sequence[Element], service: Key | None
+    ) -> Operation[str]:
         verdicts = [(name, key) for name, key in elements if name in _VERDICT_MAPS]
         written: list[list[Element]] = []
         deleted: list[list[Element]] = []

@@ -28,7 +28,7 @@ from agent.proxy.state.model import KUBE_PROXY_TABLE
 from agent.proxy.state.store import ServiceRecord, Store
 from agent.proxy.sync.drift import Drift
 from agent.proxy.sync.family_syncer import FamilySyncer, Measure, SyncResult
-from agent.proxy.sync.transactions import Step, TransactionWriter
+from agent.proxy.sync.transactions import Operation, TransactionWriter
 
 
 class NftablesSyncer(FamilySyncer):
@@ -92,14 +92,16 @@ class NftablesSyncer(FamilySyncer):
                 self._commit(result, [self._static_chain_commands(self._doubtful_chain)])
                 self._audit.record_static_chains([self._doubtful_chain])
             if commands := self.rules.changes():
-                operation = Step(commands, len(commands), self.rules.pending, self._split_changes())
+                operation = Operation(
+                    commands, len(commands), self.rules.pending, self._split_changes()
+                )
                 self.writer.write([operation], functools.partial(self._commit, result))
 
         self.rules.accept()
         self._is_first_sync = self._is_table_unknown = self._recreates_table = False
         self._doubtful_chain = ""
 
-    def _split_changes(self) -> Iterator[Step[str]]:
+    def _split_changes(self) -> Iterator[Operation[str]]:
         self._is_table_unknown = True  # in case only some of the operations succeed
         planner = UpdatePlanner(self.rules, *self.rules.changed_content())
         yield from planner.writes(sorted(self.rules.services.keys() & self.rules.pending))
@@ -122,7 +124,7 @@ class NftablesSyncer(FamilySyncer):
             existing = self._kernel.existing()
             commands = self.rules.full_sync_commands(existing.chains.keys(), existing.sets)
         parts = self._split_replacement(takeover, result)
-        operation = Step(takeover + commands, len(commands), self.rules.services.keys(), parts)
+        operation = Operation(takeover + commands, len(commands), self.rules.services.keys(), parts)
         self.writer.write([operation], functools.partial(self._commit, result))
 
         if self._recreates_table:
@@ -130,7 +132,7 @@ class NftablesSyncer(FamilySyncer):
         if takes_over:
             result.leftovers = (f"nftables table {self._qualified_name(KUBE_PROXY_TABLE)}",)
 
-    def _split_replacement(self, takeover: str, result: SyncResult) -> Iterator[Step[str]]:
+    def _split_replacement(self, takeover: str, result: SyncResult) -> Iterator[Operation[str]]:
         """Write the static chains, list the table, and yield operations for the difference."""
         deletion = self._delete_commands(TABLE) if self._recreates_table else ""
         self._commit(result, [deletion, skeleton(self.rules)])

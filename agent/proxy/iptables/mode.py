@@ -44,7 +44,8 @@ class IptablesMode:
     def __init__(self, config: Config, runner: Runner) -> None:
         self._config = config
         self._runner = runner
-        #: The nfacct counters that rules can reference, as (IP family, name). Set by ``probe``.
+        #: The nfacct counters that rules can reference, as (IP family, name). Set by
+        #: ``detect_capabilities``.
         self._counters: frozenset[tuple[Family, str]] = frozenset()
 
     def require_programs(self) -> None:
@@ -63,7 +64,7 @@ class IptablesMode:
 
     @functools.cached_property
     def _tool(self) -> Tool:
-        """The binary of the backend that ``probe`` selected.
+        """The binary of the backend that ``detect_capabilities`` selected.
 
         If it hasn't run, the ``iptables.backend`` setting decides. Its value ``auto`` selects the
         backend that the kubelet uses.
@@ -73,7 +74,7 @@ class IptablesMode:
         """
         return backend_choice.choose(self._config.iptables.backend, self._runner).tool
 
-    def probe(self) -> Capabilities:
+    def detect_capabilities(self) -> Capabilities:
         """Select the backend, create the nfacct counters, and detect which IP families work.
 
         Raises:

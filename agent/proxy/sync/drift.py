@@ -91,7 +91,7 @@ class TableChecks:
             works in chunks, and yields the drift in each, or None while it waits.
 
     Attributes:
-        is_round_incomplete: ``check_contents`` sets this if it has put off part of its work, so
+        is_cycle_incomplete: ``check_contents`` sets this if it has put off part of its work, so
             that audits continue even if no one commits.
     """
 
@@ -102,7 +102,7 @@ class TableChecks:
         check_flushes: Callable[[], list[Drift]],
         check_contents: Callable[[], Iterable[list[Drift] | None]],
     ) -> None:
-        self.is_round_incomplete = False
+        self.is_cycle_incomplete = False
         self._commits = commits
         self._check_outline = check_outline
         self._check_flushes = check_flushes
@@ -125,13 +125,13 @@ class TableChecks:
         drift: list[Drift] | None
         drift = self._check_outline() or self._after_foreign_commit(self._check_flushes)
         if not drift and self._progress >= services:
-            self.is_round_incomplete = False
+            self.is_cycle_incomplete = False
             for drift in self._check_contents():
                 if drift:
                     break
                 yield drift
             self._progress = 0
-            self._audited = None if drift or self.is_round_incomplete else commits
+            self._audited = None if drift or self.is_cycle_incomplete else commits
         yield drift
 
     def _after_foreign_commit(self, check: Callable[[], list[Drift]]) -> list[Drift]:

@@ -132,7 +132,7 @@ class Oracle:
         by_family = {}
         mode = configured_mode(settings.config(), NamespaceRunner(self._scratch))
         with logs.silenced():
-            self._scratch.call(mode.probe)  # creates the nfacct counters that the rules use
+            self._scratch.call(mode.detect_capabilities)  # creates the rules' nfacct counters
         for family in settings.families:
             facts = self._node.call(_read_facts)
             if counters:
@@ -189,7 +189,7 @@ def differences_from_first_sync(
     mode = configured_mode(config, SubprocessRunner())
 
     def sync() -> None:
-        mode.probe()
+        mode.detect_capabilities()
         with contextlib.closing(RulesetPoller()) as ruleset:
             syncer = mode.syncer(node, SubprocessRunner(), contextlib.nullcontext, ruleset)
             with contextlib.closing(syncer):

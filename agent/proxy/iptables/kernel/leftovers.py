@@ -20,7 +20,7 @@ from agent.proxy.iptables.rules import chain_names
 from agent.proxy.iptables.rules.dispatch import ChainId
 from agent.proxy.iptables.rules.service_chains import DispatchChain
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
-from agent.proxy.iptables.sync.planner import flush_steps
+from agent.proxy.iptables.sync.planner import flush_operations
 from agent.proxy.iptables.sync.removal import (
     IPVS_CHAINS,
     IPVS_FILTER,
@@ -100,7 +100,7 @@ def _remove_services(iptables: Iptables) -> int:
         has_table = iptables.tool.has_table(iptables.family, table)
         existing = iptables.chains(table) if has_table else set()
         roots = existing & {place.chain for place in DispatchChain if place.table == table}
-        writer.write(flush_steps(table, roots), commit)
+        writer.write(flush_operations(table, roots), commit)
         chains = sorted(chain for chain in existing if is_services_chain(table, chain))
         deleted += len(chains) - len(delete_chains(writer, commit, table, chains))
     return deleted

@@ -1,11 +1,13 @@
-"""Turn the chains that need writing into steps for ``iptables-restore``.
+"""Turn the chains that need writing into operations for ``iptables-restore``.
 
-Packets can see a table between any two steps, so the order never exposes a half-programmed Service:
+Packets can see a table between any two operations, so the order never exposes a half-programmed
+Service:
 
 1. Static chains come first, because the Services' chains jump to them.
-2. All chains of a Service form one step. They are rewritten in place, so jumps to them stay valid.
-   A Service with over 1,000 ports or sticky endpoints has several steps. No packet can tell, as it
-   visits the chains of only one port, and those of its endpoints are never written last.
+2. All chains of a Service form one operation. They are rewritten in place, so jumps to them stay
+   valid. A Service with over 1,000 ports or sticky endpoints has several operations. No packet can
+   tell, as it visits the chains of only one port, and those of its endpoints are never written
+   last.
 3. Each dispatch chain is written after the chains that it jumps to. A branch has all the rules for
    its prefix, so an updated branch works even while its parent is still outdated.
 4. Missing jumps from built-in chains are inserted once their targets exist.
@@ -26,10 +28,10 @@ from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
 from agent.proxy.iptables.rules.service_chains import CompiledServicePort, NamedRules
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from agent.proxy.iptables.sync.starting_points import StartingPoints
-from agent.proxy.sync.transactions import Step
+from agent.proxy.sync.transactions import Operation
 from agent.text import batched_by_length
 
-TableStep = Step[TableUpdate]
+TableOperation = Operation[TableUpdate]
 
 #: A chain counts as at least this long. iptables-nft looks up each chain in its input, and starts
 #: over if another program commits meanwhile, so a batch mustn't hold too many short or empty ones.
@@ -41,39 +43,39 @@ _MIN_BRANCH_CHARS = 3500
 #: chains, so thousands of ports in one transaction would hold up all other Services.
 #: A sticky endpoint counts as a port, because the kernel searches all ``xt_recent`` lists for each
 #: of its rules, while it holds a lock that other programs need too.
-_MAX_STEP_PORTS = 1000
+_MAX_OPERATION_PORTS = 1000
 
 
-def write_steps(
+def write_operations(
     rules: RuleSet, chains: ChainOwners, table: str, jumps: Sequence[BaseJump]
-) -> Iterator[TableStep]:
-    """Yield the steps that write those of ``chains`` that ``table`` needs, and insert ``jumps``."""
+) -> Iterator[TableOperation]:
+    """Yield operations to write those of ``chains`` that ``table`` needs, and insert ``jumps``."""
     for chain in rules.static_ids():
         if chain[0] == table and chain in chains:
-            yield _shared_step(chain, rules.shared(chain))
+            yield _shared_operation(chain, rules.shared(chain))
 
     for key in sorted(set(filter(None, chains.values()))) if table == "nat" else ():
         for desired in _chain_groups(rules.services.get(key, {}).values()):
             if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
-                yield _step(TableUpdate(table, dict(outdated)), [key])
+                yield _operation(TableUpdate(table, dict(outdated)), [key])
 
     for chain in rules.dispatch.in_write_order(chains):
         if chain[0] == table:
-            yield _shared_step(chain, rules.shared(chain))
+            yield _shared_operation(chain, rules.shared(chain))
 
     if lines := [f"-I {jump.source} {jump.rule}" for jump in jumps if jump.table == table]:
-        yield _step(TableUpdate(table, lines=lines))
+        yield _operation(TableUpdate(table, lines=lines))
 
 
 def _chain_groups(ports: Iterable[CompiledServicePort]) -> Iterator[Iterable[NamedRules]]:
-    """Divide the chains of a Service's ports among its steps."""
+    """Divide the chains of a Service's ports among its operations."""
     groups = batched_by_length(
-        ports, length=lambda port: len(port.client_sets) or 1, limit=lambda: _MAX_STEP_PORTS
+        ports, length=lambda port: len(port.client_sets) or 1, limit=lambda: _MAX_OPERATION_PORTS
     )
     for group in groups:
         desired = [chain for port in group for chain in port.chains]
-        if (sticky := len(group[0].client_sets)) > _MAX_STEP_PORTS:  # then it is the only port
-            yield from itertools.batched(desired[-sticky:], _MAX_STEP_PORTS, strict=False)
+        if (sticky := len(group[0].client_sets)) > _MAX_OPERATION_PORTS:  # then it is the only port
+            yield from itertools.batched(desired[-sticky:], _MAX_OPERATION_PORTS, strict=False)
             del desired[-sticky:]
         yield desired
 
@@ -85,14 +87,14 @@ def unused_chains(rules: RuleSet, chains: ChainOwners) -> list[ChainId]:
     return sorted(chain for chain in unused if chain_names.is_deletable(chain[1]))
 
 
-def flush_steps(table: str, chains: Iterable[str]) -> Iterator[TableStep]:
-    """Yield the steps that empty ``chains``, or create them if they don't exist."""
-    return (_step(TableUpdate(table, {name: ()})) for name in chains)
+def flush_operations(table: str, chains: Iterable[str]) -> Iterator[TableOperation]:
+    """Yield the operations that empty ``chains``, or create them if they don't exist."""
+    return (_operation(TableUpdate(table, {name: ()})) for name in chains)
 
 
-def deletion_steps(table: str, chains: Iterable[str]) -> Iterator[TableStep]:
-    """Yield the steps that delete ``chains``. Flush them first, as they may jump to each other."""
-    return (_step(TableUpdate(table, {name: ()}, [f"-X {name}"])) for name in chains)
+def deletion_operations(table: str, chains: Iterable[str]) -> Iterator[TableOperation]:
+    """Yield operations to delete ``chains``. Flush them first, as they may jump to each other."""
+    return (_operation(TableUpdate(table, {name: ()}, [f"-X {name}"])) for name in chains)
 
 
 def render(rules: RuleSet) -> str:
@@ -100,26 +102,28 @@ def render(rules: RuleSet) -> str:
     chains = rules.chains(rules.services)
     texts = []
     for table in CANARY_TABLES:
-        steps = write_steps(rules, chains, table, base_jumps(rules.node))
-        update = TableUpdate.join([step.update for step in steps])
+        operations = write_operations(rules, chains, table, base_jumps(rules.node))
+        update = TableUpdate.join([operation.update for operation in operations])
         texts.append(StartingPoints(rules).apply(update).text())
     return "".join(texts)
 
 
-def _step(update: TableUpdate, services: Collection[Key] = ()) -> TableStep:
-    return Step(update, max(update.characters, _MIN_CHAIN_CHARS * len(update.chains)), services)
+def _operation(update: TableUpdate, services: Collection[Key] = ()) -> TableOperation:
+    return Operation(
+        update, max(update.characters, _MIN_CHAIN_CHARS * len(update.chains)), services
+    )
 
 
-def _shared_step(chain: ChainId, rules: OwnedRules) -> TableStep:
+def _shared_operation(chain: ChainId, rules: OwnedRules) -> TableOperation:
     table, name = chain
     update = TableUpdate(table, {name: [text for _, text in rules]})
     services = {owner[0] for owner, _ in rules if owner}
     parts = _write_through_copy(table, name, rules) if services else None
     minimum = _MIN_BRANCH_CHARS if chain_names.is_tree_chain(name) else 0
-    return Step(update, max(update.characters, minimum), services, parts)
+    return Operation(update, max(update.characters, minimum), services, parts)
 
 
-def _write_through_copy(table: str, chain: str, rules: OwnedRules) -> Iterator[TableStep]:
+def _write_through_copy(table: str, chain: str, rules: OwnedRules) -> Iterator[TableOperation]:
     """Rewrite a dispatch chain that is too large for one transaction, without a gap in its rules.
 
     The copy gets a new name, because one that a failed sync has left behind may be handling
@@ -127,15 +131,15 @@ def _write_through_copy(table: str, chain: str, rules: OwnedRules) -> Iterator[T
     """
     copy = chain_names.tree_chain("copy", secrets.token_hex())
 
-    def fill(name: str) -> Iterator[TableStep]:
+    def fill(name: str) -> Iterator[TableOperation]:
         for owner, text in rules:
-            yield _step(
+            yield _operation(
                 TableUpdate(table, lines=[f"-A {name} {text}"]), [owner[0]] if owner else ()
             )
 
-    yield _step(TableUpdate(table, {copy: ()}))
+    yield _operation(TableUpdate(table, {copy: ()}))
     yield from fill(copy)
     # Unlike a jump, a goto doesn't return to ``chain``, so the rules below it see no packets yet.
-    yield _step(TableUpdate(table, {chain: [f"-g {copy}"]}))
+    yield _operation(TableUpdate(table, {chain: [f"-g {copy}"]}))
     yield from fill(chain)
-    yield _step(TableUpdate(table, lines=[f"-D {chain} 1", f"-F {copy}", f"-X {copy}"]))
+    yield _operation(TableUpdate(table, lines=[f"-D {chain} 1", f"-F {copy}", f"-X {copy}"]))

@@ -23,7 +23,7 @@ from agent.proxy.iptables.rules.base_chains import BASE_CHAINS, CANARY_TABLES, J
 from agent.proxy.iptables.rules.chain_names import DRY_RUN_CHAIN
 from agent.proxy.iptables.rules.dispatch import ChainId
 from agent.proxy.iptables.sync.kernel_interface import TableUpdate
-from agent.proxy.iptables.sync.planner import deletion_steps, flush_steps
+from agent.proxy.iptables.sync.planner import deletion_operations, flush_operations
 from agent.proxy.iptables.syntax.canonical import canonical
 from agent.proxy.iptables.syntax.rule import comment, rule
 from agent.proxy.iptables.syntax.save_parser import SavedRules
@@ -130,8 +130,10 @@ def delete_chains(
     Raises:
         RestoreError: A transaction failed for any other reason.
     """
-    writer.write(flush_steps(table, chains), commit)
-    return rejected_items(chains, lambda some: writer.write(deletion_steps(table, some), commit))
+    writer.write(flush_operations(table, chains), commit)
+    return rejected_items(
+        chains, lambda some: writer.write(deletion_operations(table, some), commit)
+    )
 
 
 def cleanup_updates(saved: SavedRules) -> list[TableUpdate]:

@@ -64,7 +64,7 @@ class Node:
         self.mode = configured_mode(self.config, SubprocessRunner())
         modes = installed_rules(SubprocessRunner())
         (self.installed,) = (rules for rules in modes if rules.mode == name)
-        self.capabilities = self.call(self.mode.probe)
+        self.capabilities = self.call(self.mode.detect_capabilities)
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
         self.settings = node_config(V4, node_settings(self.config), NodeInfo(ips=(NODE_IP,)), facts)

@@ -77,7 +77,7 @@ class SmallBufferNode:
         self.runner = SmallBufferRunner()
         self.router = router
         self.mode = configured_mode(config, self.runner)
-        self.mode.probe()
+        self.mode.detect_capabilities()
         modes = installed_rules(self.runner)
         (self.installed,) = (rules for rules in modes if rules.mode == name)
         facts = self.mode.kernel_facts(V4, KernelFacts(addresses=(f"{NODE_IP}/24",)))
