@@ -16,7 +16,7 @@ from agent.proxy.cluster.objects import Key
 from kubectl_onenth import node_commands
 from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
 from kubectl_onenth.explain.facts import ExplainRequest
-from kubectl_onenth.explain.steps import explain_target
+from kubectl_onenth.explain.pipeline import explain_target
 from kubectl_onenth.options import (
     Invocation,
     all_namespaces_option,

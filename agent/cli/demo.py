@@ -42,7 +42,7 @@ NODE_PORT = 30080
 MAX_DEVIATIONS = 5.5
 _NODE = "demo-node"
 _BAR_WIDTH = 30
-#: The failover step uses one Service per failover level. This maps the level, which is also the
+#: The failover scenario uses one Service per failover level. This maps the level, which is also the
 #: name of the Service, to its cluster IP.
 _FAILOVER_IPS = {"none": "10.96.0.11", "retry": "10.96.0.12"}
 #: Number of connections to open per failover level once the pod has been killed.
@@ -107,7 +107,7 @@ def run(backend: str, connections: int) -> list[str]:
 
     Args:
         backend: The iptables backend, ``legacy`` or ``nft``.
-        connections: The number of connections in each load balancing round.
+        connections: The number of connections in each load balancing test.
 
     Raises:
         NamespaceError: The namespaces could not be set up, or a command in them failed.
@@ -121,7 +121,7 @@ def run(backend: str, connections: int) -> list[str]:
 
 
 class _Demo:
-    """The demo's steps. A failed check is recorded in ``failed`` and doesn't stop the run."""
+    """The demo's scenarios. A failed check is recorded in ``failed`` and doesn't stop the run."""
 
     def __init__(self, bed: Testbed, directory: Path, backend: str) -> None:
         self.failed: list[str] = []

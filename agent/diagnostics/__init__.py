@@ -1,4 +1,13 @@
 """The logic of ``verify``, ``explain``, ``top`` and ``render``, and ``demo``'s test bed.
 
 The packages that program Services never import this one.
+
+This package's own terms:
+
+- *checkpoint*: A chain at the end of a hook, which a traced packet reaches if no rule stopped it.
+- *matrix*: The clients and destinations that ``--connect`` tries, with one probe for each pair.
+- *round*: One pass over the matrix. A second repeats what failed.
+- *run*: The probes that share a random number, so that other nodes can listen for them.
+- *sample pod*: A ready pod whose IP stands in for the clients on its node.
+- *target*: The Service, IP or node port that the user asked about.
 """

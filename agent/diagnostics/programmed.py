@@ -1,6 +1,6 @@
 """What a node's rules say about its Services. Nodes report these types to the kubectl plugin.
 
-Both proxy modes can pick an endpoint with a *cascade* of rules: with n endpoints, rule i (counting
+Both proxy modes can pick an endpoint with a series of rules: with n endpoints, rule i (counting
 from 0) matches 1/(n-i) of the connections that reach it.
 """
 

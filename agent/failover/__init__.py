@@ -1,6 +1,7 @@
 """Failover: retry failed connections, avoid dead nodes, and reset connections to dead endpoints.
 
-docs/failover.md describes the behavior, and ``table.nft`` the rules. These edge cases are accepted:
+docs/failover.md describes the behavior, and ``table/template/`` the rules. These edge cases are
+accepted:
 
 - While dead endpoints remain listed, a connection fails all of its six attempts with probability
   (dead endpoints / all endpoints) ** 6.
@@ -33,6 +34,7 @@ This package's own terms:
 
 - *alternate*: One of up to five endpoints that the agent lists for retries to a Service address.
 - *nudge*: An ACK with a wrong number, which makes a Linux client retransmit its SYN at once.
+- *skip*: To send a new connection or DNS query past an endpoint that has ignored its client.
 - *slot*: The position of an alternate. Each has a map, such as ``alternate-0``.
 - *stalled*: Said of a connection with client data that the endpoint hasn't acknowledged.
 - *steer*: To DNAT a retry directly to an alternate, ahead of the Service rules.

@@ -3,11 +3,11 @@
 The table can hold a million entries and changes during a dump, so entries are streamed. Only the
 protocol, addresses and ports are decoded up front, from fixed offsets in each message.
 
-An entry's *endpoint* is the address that replies come from, to which DNAT has sent the connection.
+Replies come from the endpoint to which DNAT has sent the connection.
 
 Deletion has to guard against a race. An entry that points to a removed endpoint can expire before
 we delete it, and the client's next packet can create a valid entry with the same original tuple. To
-leave the new entry alone, we delete by *reply* tuple, which contains the removed endpoint.
+leave the new entry alone, we delete by reply tuple, which contains the removed endpoint.
 
 Another connection could have reused that reply tuple, so we also send the conntrack zone and the
 entry's ID. The ID tells the two connections apart because it is a hash that covers the original

@@ -152,7 +152,7 @@ class PodExec:
         """Return whether a pod accepts TCP connections on ``localhost:port``, or None if unknown.
 
         A port-forward reports only failures, so silence can mean either that the port is open or
-        that the node hasn't tried to connect yet. To tell which, we also forward a *control port*
+        that the node hasn't tried to connect yet. To tell which, we also forward a port
         that should always be closed. Its refusal shows that the node has started connecting, so if
         ``port`` isn't refused shortly afterward, we consider it open.
         """

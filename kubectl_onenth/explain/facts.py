@@ -1,7 +1,6 @@
 """The API objects that ``kubectl onenth explain`` reads. With the evidence, they feed the checks.
 
-The *target* is the Service, IP or node port that the user asked about. It has *destinations*, each
-of which is an address, port and protocol that a client connects to. *Client nodes* are those where
+The client nodes are those where
 the client's connections start or enter the cluster.
 """
 

@@ -301,11 +301,11 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
         if facts.connect:
             caveats.append(_not_checked(facts))
         else:
-            caveats.insert(0, _next_step(facts))
+            caveats.insert(0, _advice(facts))
     return unique(map(truncate, caveats))
 
 
-def _next_step(facts: Facts) -> str:
+def _advice(facts: Facts) -> str:
     options = "--connect" if facts.client.origin else "--connect, and --from pod/NAME for a client,"
     return f"Nothing was sent. Add {options} to test firewalls, policies and servers."
 

@@ -3,7 +3,7 @@
 The plugin reuses the node agent's logic to work out which endpoints each node should use. It also
 reads fields that the agent ignores, such as the selector and the pod behind each endpoint.
 
-A *DNS-only* Service is headless or an ExternalName, and so has no rules on the nodes.
+A headless or ExternalName Service exists only in DNS, and has no rules on the nodes.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -433,7 +433,7 @@ def _format_ports(ports: Iterable[tuple[str, str]]) -> str:
 class PodIndex:
     """The pods that ``kubectl onenth explain`` has fetched, not necessarily from all namespaces.
 
-    A *terminated* pod is in the Succeeded or Failed phase, and its IP may have been reused.
+    A terminated pod is in the Succeeded or Failed phase, and its IP may have been reused.
     """
 
     def __init__(self) -> None:

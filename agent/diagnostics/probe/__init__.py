@@ -1,10 +1,10 @@
 """Find out what happens to a connection by sending a real packet and reading the kernel's trace.
 
-A *probe* is a TCP SYN or a UDP datagram that carries a random number, which survives NAT. A table
+A probe is a TCP SYN or a UDP datagram that carries a random number, which survives NAT. A table
 of our own turns on ``nftrace`` for probes and their replies, and the kernel then reports each rule
 that they match, whichever program wrote it. No rule is interpreted or simulated here.
 
-The probes form a *matrix* of clients and destinations, in which each *cell* passes, fails or is
+The probes form a *matrix* of clients and destinations, in which each cell passes, fails or is
 unknown. The kubectl plugin and the node's commands share the planner and the judge, and differ only
 in their input: the plugin's ``explain/matrix.py`` reads API objects, and ``node_matrix.py`` reads
 one node's rules and interfaces.

@@ -1,4 +1,4 @@
-"""Send probes, and sort the trace events that follow into one journey for each packet."""
+"""Send probes, and sort the trace events that follow into one trace for each packet."""
 
 import time
 from collections import defaultdict
@@ -16,7 +16,7 @@ from agent.proxy.state.model import TRACE_TABLE
 _REPLY_SECONDS = 1.5
 _POLL_SECONDS = 0.05
 #: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
-_MAX_JOURNEYS = 2000
+_MAX_TRACED_PACKETS = 2000
 _MAX_EVENTS = 500
 _LOOPBACK = 1  # its interface index
 
@@ -48,7 +48,7 @@ class Packet(NamedTuple):
         return pod_answers(self.ip, both, sequence)
 
 
-class Journeys:
+class PacketTraces:
     """A run's trace events, grouped by packet."""
 
     def __init__(self, run: int) -> None:
@@ -61,45 +61,45 @@ class Journeys:
         self.finished: set[int | None] = set()
 
     def add(self, event: Event) -> None:
-        """Append an event to its packet's journey, unless it belongs to another run."""
+        """Append an event to its packet's trace, unless it belongs to another run."""
         headers = event.headers
-        if len(self.requests) + len(self.replies) + len(self.tunnels) > _MAX_JOURNEYS:
+        if len(self.requests) + len(self.replies) + len(self.tunnels) > _MAX_TRACED_PACKETS:
             return
         if headers.flags == packets.RST:
             self.finished.add(headers.sequence)
             return
         if headers.sequence is None:
-            journey = self.tunnels[headers]
+            trace = self.tunnels[headers]
         elif headers.sequence & RUN_MASK == self._run:
-            journey = (self.replies if headers.is_reply else self.requests)[headers.sequence]
+            trace = (self.replies if headers.is_reply else self.requests)[headers.sequence]
         else:
             return
         # Bridge and egress chains come after the last checkpoint, and only matter if they drop.
         is_late_drop = event.family in {"bridge", "netdev"} and event.verdict == DROP
-        if is_late_drop or not (journey and _is_final(journey[-1])):
-            journey.append(event)
-            del journey[:-_MAX_EVENTS]
+        if is_late_drop or not (trace and _is_final(trace[-1])):
+            trace.append(event)
+            del trace[:-_MAX_EVENTS]
 
         expects_reply = headers.flags and not headers.is_reply
         if event.verdict == DROP or (_is_final(event) and not expects_reply):
             self.finished.add(headers.sequence)
 
-    def collect(self, trace: TraceSocket, seconds: float, until: set[int] | None = None) -> None:
+    def collect(self, channel: TraceSocket, seconds: float, until: set[int] | None = None) -> None:
         """Add events for ``seconds``, or only until the probes in ``until`` have finished."""
         deadline = time.monotonic() + seconds
         while True:
-            for event in trace.read(max(0, min(_POLL_SECONDS, deadline - time.monotonic()))):
+            for event in channel.read(max(0, min(_POLL_SECONDS, deadline - time.monotonic()))):
                 self.add(event)
             if time.monotonic() >= deadline or (until is not None and until <= self.finished):
                 return
 
-    def exchange(self, trace: TraceSocket, prepared: Sequence[Packet]) -> None:
+    def exchange(self, channel: TraceSocket, prepared: Sequence[Packet]) -> None:
         """Send the probes, and trace them until all have had a reply or been dropped."""
         for packet in prepared:
             packet.transmit()
-            self.collect(trace, 0)  # keep the socket's buffer from overflowing
+            self.collect(channel, 0)  # keep the socket's buffer from overflowing
         sequences = {packet.probe.sequence for packet in prepared}
-        self.collect(trace, _REPLY_SECONDS, until=sequences)
+        self.collect(channel, _REPLY_SECONDS, until=sequences)
 
         # A real client resets an unexpected SYN-ACK. Do the same for forged ones, so that the
         # server doesn't keep a half-open connection.
@@ -111,10 +111,10 @@ class Journeys:
                 packet.transmit(packets.RST, offset=1)
             elif is_half_open and packet.probe.path.needs_pod_route:
                 resets.add(packet.probe.sequence + 1)
-        self.collect(trace, ANSWER_SECONDS, until=resets)
+        self.collect(channel, ANSWER_SECONDS, until=resets)
 
 
 def _is_final(event: Event) -> bool:
-    """Return whether a packet's journey ends here. Later events belong to another packet."""
+    """Return whether a packet's trace ends here. Later events belong to another packet."""
     has_left = event.chain == "input" or (event.chain == "postrouting" and event.oif != _LOOPBACK)
     return event.verdict == DROP or (event.table == TRACE_TABLE and has_left)

@@ -1,6 +1,6 @@
 """Turn the trace of a probe and its reply into a ``Fate``.
 
-A packet's *journey* is its list of trace events. If the last one is at the checkpoint of the input
+If a packet's last trace event is at the checkpoint of the input
 or postrouting hook, the packet got through the node. Otherwise, the last event is the rule that
 stopped it, which the program that owns the rule prints for us. If that rule let the packet pass, it
 vanished between two hooks, and a route lookup may say why.
@@ -66,7 +66,7 @@ class _Rule(NamedTuple):
 
 
 class FateReader:
-    """Interprets journeys. ``legacy_problem`` says why iptables-legacy wasn't traced, if so."""
+    """Interprets traces. ``legacy_problem`` says why iptables-legacy wasn't traced, if so."""
 
     def __init__(self, runner: Runner, legacy_problem: str, masquerade_bit: int) -> None:
         self._masquerade_mark = 1 << masquerade_bit
@@ -81,7 +81,7 @@ class FateReader:
     def fate(
         self, request: Sequence[Event], reply: Sequence[Event], untranslated: Destination | None
     ) -> Fate:
-        """Return the fate of a probe, given its journey and that of its reply.
+        """Return the fate of a probe, given its trace and that of its reply.
 
         ``untranslated`` is the probe's destination if this node should have DNATed it.
         """
@@ -130,12 +130,12 @@ class FateReader:
         pods = self._pod_interfaces(Family.of(last.headers.destination))
         return bool(last.oif) and self._name(last.oif) not in {"lo", *pods}
 
-    def failure(self, journey: Sequence[Event]) -> Fate | None:
+    def failure(self, trace: Sequence[Event]) -> Fate | None:
         """Return how a packet was stopped or lost on this node, or None if it got through."""
-        last = journey[-1]
+        last = trace[-1]
         if last.table == TRACE_TABLE and last.chain in {"input", "postrouting"}:
             return None
-        return self._stopping_rule(last) or Fate(Outcome.LOST, self._why_lost(journey))
+        return self._stopping_rule(last) or Fate(Outcome.LOST, self._why_lost(trace))
 
     def _after_passing(self, request: Sequence[Event], reply: Sequence[Event]) -> Fate:
         """Judge a probe that got through the node by where it went, and by its reply."""
@@ -163,7 +163,7 @@ class FateReader:
         return self._reply_fate(request[0], reply)
 
     def _reply_fate(self, sent: Event, reply: Sequence[Event]) -> Fate:
-        """Judge the journey of a reply, given the first event of its probe."""
+        """Judge the trace of a reply, given the first event of its probe."""
         if reply[0].headers.flags & RST:
             return Fate(Outcome.REFUSED, "refused")
         if failure := self.failure(reply):
@@ -245,9 +245,9 @@ class FateReader:
             return ""
         return "" if result.status else result.out
 
-    def _why_lost(self, journey: Sequence[Event]) -> str:
+    def _why_lost(self, trace: Sequence[Event]) -> str:
         """Say why a packet vanished although no rule stopped it."""
-        passed = [e for e in journey if e.table == TRACE_TABLE and e.chain in CHECKPOINTS]
+        passed = [e for e in trace if e.table == TRACE_TABLE and e.chain in CHECKPOINTS]
         is_unrouted = passed and passed[-1].chain == "prerouting"
         if is_unrouted and (problem := self._routing_problem(passed[-1])):
             return problem
@@ -312,9 +312,9 @@ def _is_syn_ack(reply: Sequence[Event]) -> bool:
     return bool(reply) and not reply[0].headers.flags & RST
 
 
-def _translator(journey: Sequence[Event]) -> str:
+def _translator(trace: Sequence[Event]) -> str:
     """Return the chain after which a packet had a new destination, or "" if it never did."""
-    for before, after in itertools.pairwise(journey):
+    for before, after in itertools.pairwise(trace):
         if before.headers.socket_address != after.headers.socket_address:
             return _chain_name(before)
     return ""

@@ -1,7 +1,7 @@
-"""Plan the *matrix* of paths that ``--connect`` probes, for the plugin and the node's commands.
+"""Plan the matrix of paths that ``--connect`` probes, for the plugin and the node's commands.
 
-A *row* is a client on a node. A *column* is an address of the Service, or one of its endpoints.
-Each *cell* gets one probe. The package's docstring gives the reasons for this plan, and
+A row is a client on a node. A column is an address of the Service, or one of its endpoints.
+Each cell gets one probe. The package's docstring gives the reasons for this plan, and
 ``judge.py`` decides what the results mean.
 """
 
@@ -30,7 +30,7 @@ def address_paths(
     Args:
         destinations: The addresses.
         named: The client that the user named, once for each of its IPs. Empty if there is none.
-        pod_ips: The IPs of the node's *sample pod*, which stands in for an unnamed client. Empty if
+        pod_ips: The IPs of the node's sample pod, which stands in for an unnamed client. Empty if
             the node has none.
     """
     paths = []
@@ -127,5 +127,5 @@ def take_in_turn[T](groups: Iterable[Iterable[T]], limit: int) -> list[T]:
 
     For example, ``[[a, b], [c, d]]`` with a limit of 3 gives ``[a, c, b]``.
     """
-    rounds = itertools.zip_longest(*groups)
-    return unique(item for items in rounds for item in items if item is not None)[:limit]
+    layers = itertools.zip_longest(*groups)
+    return unique(item for items in layers for item in items if item is not None)[:limit]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from msgspec.structs import replace
 
 from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
-from agent.diagnostics.probe.exchange import Journeys, Packet
+from agent.diagnostics.probe.exchange import Packet, PacketTraces
 from agent.diagnostics.probe.fate import FateReader
 from agent.diagnostics.probe.model import Batch, Fate, Origin, Outcome, Probe, ProbeReport
 from agent.diagnostics.probe.send import Send, find_ingress, injector, local_sender, smallest_mtu
@@ -76,7 +76,7 @@ class _Prober:
         self._batch = batch
         self._stack = stack
         self._own_ips = {address.ip for address in list_node_addresses()}
-        self._journeys = Journeys(batch.run)
+        self._traces = PacketTraces(batch.run)
         self._senders: dict[tuple[Origin, str], Send | None] = {}
         self._fates: dict[int, Fate] = {}
         #: Whether a pod answered the challenge from a cluster IP, by their two IPs.
@@ -84,7 +84,7 @@ class _Prober:
         self._skipped: list[str] = []
 
     def probe(self, delay: float | None) -> ProbeReport:
-        batch, journeys = self._batch, self._journeys
+        batch, traces = self._batch, self._traces
         self._drop_undeclared()
         wait = delay or (_HEAD_START_SECONDS if batch.has_listeners else 0)
         send_time = time.monotonic() + wait
@@ -94,52 +94,52 @@ class _Prober:
         probed = (probe.path.destination.family for probe in batch.probes)
         families = {Family.V4, *(Family if batch.listen else probed)}
         prepared = self._write_table(families, prepared, math.ceil(delay or 0) + _SLACK_SECONDS)
-        trace = self._stack.enter_context(TraceSocket())
-        trace.open()
-        legacy_problem = "" if delay is None else trace.add_legacy(families)
+        channel = self._stack.enter_context(TraceSocket())
+        channel.open()
+        legacy_problem = "" if delay is None else channel.add_legacy(families)
         if legacy_problem:
             self._skipped.append(f"iptables-legacy was not traced: {legacy_problem}.")
 
         opened_at = time.time()
-        journeys.collect(trace, send_time - time.monotonic())
+        traces.collect(channel, send_time - time.monotonic())
         sent_at = time.time()
-        journeys.exchange(trace, prepared)
+        traces.exchange(channel, prepared)
         listened = None
         if batch.listen:
             seconds = send_time + _LISTEN_SECONDS - time.monotonic()
-            journeys.collect(trace, seconds, until=set(batch.awaited) or None)
+            traces.collect(channel, seconds, until=set(batch.awaited) or None)
             listened = opened_at + _MARGIN_SECONDS, time.time() - _MARGIN_SECONDS
 
         reader = FateReader(self._runner, legacy_problem, self._config.iptables.masquerade_bit)
         for packet in prepared:
             self._fates[packet.probe.sequence] = self._read_fate(reader, packet)
         try:
-            self._repeat_at_full_size(trace, reader, prepared)
+            self._repeat_at_full_size(channel, reader, prepared)
         except KernelError as error:  # the client pod may have been deleted in the meantime
             self._skipped.append(f"The MTU was not tested: {error}.")
         arrivals = {
-            sequence: reader.fate(request, journeys.replies[sequence], None)
-            for sequence, request in journeys.requests.items()
+            sequence: reader.fate(request, traces.replies[sequence], None)
+            for sequence, request in traces.requests.items()
             if batch.listen and sequence not in self._fates
         }
-        failures = filter(None, map(reader.failure, journeys.tunnels.values()))
+        failures = filter(None, map(reader.failure, traces.tunnels.values()))
         tunnel = next((replace(f, text=f"VXLAN packets are {f.text}") for f in failures), None)
         skipped = tuple(unique(self._skipped))
         return ProbeReport(self._fates, arrivals, tunnel, skipped, sent_at, listened)
 
     def _read_fate(self, reader: FateReader, packet: Packet) -> Fate:
-        journeys, sequence, path = self._journeys, packet.probe.sequence, packet.probe.path
+        traces, sequence, path = self._traces, packet.probe.sequence, packet.probe.path
         untranslated = path.destination if self._needs_dnat(path.destination) else None
-        fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], untranslated)
+        fate = reader.fate(traces.requests[sequence], traces.replies[sequence], untranslated)
         may_pass = not (fate.has_failed or fate.outcome is Outcome.UNSEEN)
         if may_pass and path.needs_pod_route and not self._has_pod_route(packet):
-            return reader.without_answer(fate, journeys.requests[sequence])
+            return reader.without_answer(fate, traces.requests[sequence])
         return fate
 
     def _has_pod_route(self, packet: Packet) -> bool:
         """Return whether a packet of the pod's own reached this node, bound for the cluster IP."""
         if not packet.probe.path.needs_challenge:
-            return packet.probe.sequence + 1 in self._journeys.finished
+            return packet.probe.sequence + 1 in self._traces.finished
         key = packet.ip, packet.probe.path.destination.address
         if key not in self._answers:
             self._answers[key] = False
@@ -150,7 +150,7 @@ class _Prober:
         return self._answers[key]
 
     def _repeat_at_full_size(
-        self, trace: TraceSocket, reader: FateReader, sent: Iterable[Packet]
+        self, channel: TraceSocket, reader: FateReader, sent: Iterable[Packet]
     ) -> None:
         """Repeat one accepted probe per remote endpoint at the MTU, and record those that fail."""
         padded: dict[str, Packet] = {}
@@ -158,16 +158,16 @@ class _Prober:
         # The Service's rules may pick another endpoint for a repeat, so prefer an aimed probe.
         for packet in sorted(sent, key=lambda each: not each.probe.path.aim):
             sequence = packet.probe.sequence
-            fate, request = self._fates[sequence], self._journeys.requests[sequence]
+            fate, request = self._fates[sequence], self._traces.requests[sequence]
             if fate.outcome is Outcome.ACCEPTED and reader.leaves_node(request[-1]):
                 size, port = mtu(request[0].iif, request[-1].oif), secrets.choice(_SOURCE_PORTS)
                 padded.setdefault(fate.endpoint, packet._replace(port=port, size=size))
 
-        journeys = Journeys(self._batch.run)
-        journeys.exchange(trace, list(padded.values()))
+        traces = PacketTraces(self._batch.run)
+        traces.exchange(channel, list(padded.values()))
         for endpoint, packet in padded.items():
             sequence = packet.probe.sequence
-            fate = reader.fate(journeys.requests[sequence], journeys.replies[sequence], None)
+            fate = reader.fate(traces.requests[sequence], traces.replies[sequence], None)
             # If it is lost on this node, a route has a lower MTU, which the client is told about.
             if fate.endpoint == endpoint and fate.outcome in {Outcome.NO_REPLY, Outcome.STOPPED}:
                 text = f"{packet.size}-byte packets are lost"

@@ -1,6 +1,6 @@
 """Send probes from this node, or make them arrive as if a pod or another host had sent them.
 
-No network namespace is entered. To *inject* a packet, we send it on a temporary veth, whose only tc
+No network namespace is entered. To inject a packet, we send it on a temporary veth, whose only tc
 filter redirects it to the ingress of the interface that the client's packets arrive on.
 
 All functions raise KernelError if the kernel refuses, for example without CAP_NET_RAW.

@@ -27,7 +27,7 @@ from agent.linux.sysctl import read_int
 
 #: The names that nft uses for the ``NFPROTO_*`` numbers.
 _TABLE_FAMILIES = {1: "inet", 2: "ip", 5: "netdev", 7: "bridge", 10: "ip6"}
-#: The ``NF_*`` verdicts that end a packet's journey, at least for now.
+#: The ``NF_*`` verdicts that end a packet's trace, at least for now.
 DROP, STOLEN, QUEUE = 0, 2, 3
 _VERDICT_MASK = 0xFF
 

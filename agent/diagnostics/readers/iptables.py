@@ -1,7 +1,7 @@
 """Read onenth's rules in iptables mode. ``rules.service_chains`` describes their layout.
 
-A *dispatch rule* matches a destination, names its Service port in a comment, and jumps to one of
-the port's chains.
+A rule in a dispatch chain matches a destination, names its Service port in a comment, and jumps to
+one of the port's chains.
 """
 
 import functools
@@ -129,15 +129,15 @@ class Table:
         chains = self.reachable(chain, (FW, EXT, SVC, SVL))
         return [name for name in chains if name.startswith((SVC, SVL))]
 
-    def cascade(self, chain: str) -> list[EndpointRule]:
+    def endpoint_rules(self, chain: str) -> list[EndpointRule]:
         """Return the rules of a KUBE-SVC or KUBE-SVL chain that lead to a DNAT rule."""
-        cascade = []
+        found = []
         for rule in self.rules(chain):
             dnat = next((each for each in self.rules(rule.target) if each.target == "DNAT"), None)
             if dnat:
                 endpoint = dnat.line.partition("--to-destination ")[2].partition(" ")[0]
-                cascade.append(EndpointRule(endpoint, _probability(rule.line)))
-        return cascade
+                found.append(EndpointRule(endpoint, _probability(rule.line)))
+        return found
 
     def algorithm(self, chain: str) -> Algorithm:
         """Return the algorithm of the Service port that owns a chain, other than a KUBE-SEP."""
@@ -207,13 +207,15 @@ class IptablesReader:
         is_many = self._tool.backend is Backend.NFT and len(selected) > _MAX_LISTED_DESTINATIONS
         nat = self._dump(family, "nat") if is_many else self._table(family, "nat")
         nat.load([chain for _, chain in selected], chain_names.is_service_chain)
-        cascade = functools.cache(nat.cascade)
-        shares_of = functools.cache(lambda chain: shares(cascade(chain)))
+        endpoint_rules = functools.cache(nat.endpoint_rules)
+        shares_of = functools.cache(lambda chain: shares(endpoint_rules(chain)))
         return [
             replace(
                 destination,
                 algorithm=nat.algorithm(target),
-                has_affinity=any(map(has_affinity, map(cascade, nat.balancing_chains(target)))),
+                has_affinity=any(
+                    map(has_affinity, map(endpoint_rules, nat.balancing_chains(target)))
+                ),
                 **{
                     "local_endpoints" if chain.startswith(SVL) else "endpoints": shares_of(chain)
                     for chain in nat.balancing_chains(target)

@@ -1,7 +1,7 @@
 """Read onenth's table in nftables mode. ``rules.chains`` describes its layout.
 
-A Service port selects an endpoint from the slots of an endpoint map or, if it has a *dedicated
-chain*, with one rule per endpoint.
+A Service port selects an endpoint from the slots of an endpoint map or, if it has a dedicated
+chain, with one rule per endpoint.
 """
 
 import functools
@@ -116,15 +116,15 @@ class Table(Listing):
                     slots[key] = _Slot(f"{bracketed(ip)}:{port}", local, int(count), name, key)
         return list(slots.values())
 
-    def cascade(self, chain: str) -> list[EndpointRule]:
+    def endpoint_rules(self, chain: str) -> list[EndpointRule]:
         """Return the rules of a dedicated chain that lead to a DNAT."""
-        cascade = []
+        found = []
         for affinity, one_in, target, address in _ENDPOINT_RULE.findall(self._text(chain)):
             dnats = (rule.split()[-1] for rule in self._rules(target) if "dnat " in rule)
             if endpoint := address or next(dnats, ""):
                 probability = None if affinity else Fraction(1, int(one_in or 1))
-                cascade.append(EndpointRule(endpoint, probability))
-        return cascade
+                found.append(EndpointRule(endpoint, probability))
+        return found
 
     def chain_lines(self, names: Iterable[str]) -> list[str]:
         """Format chains in nft's syntax."""
@@ -188,8 +188,8 @@ def read_destinations(
     table: Table, select: Callable[[ProgrammedDestination], bool] | None
 ) -> list[ProgrammedDestination]:
     """Return the destinations in a table that ``select`` accepts, or all if it is None."""
-    cascade = functools.cache(table.cascade)
-    shares_of = functools.cache(lambda chain: shares(cascade(chain)))
+    endpoint_rules = functools.cache(table.endpoint_rules)
+    shares_of = functools.cache(lambda chain: shares(endpoint_rules(chain)))
     found = {}
     for element in table.destinations(_SERVED + _UNAVAILABLE):
         key = element.protocol, element.address, element.port
@@ -208,7 +208,7 @@ def read_destinations(
             is_blocked=element.map in _UNAVAILABLE,
             endpoints=by_policy[False],
             local_endpoints=by_policy[True],
-            has_affinity=any(map(has_affinity, map(cascade, table.targets(element.chain)))),
+            has_affinity=any(map(has_affinity, map(endpoint_rules, table.targets(element.chain)))),
         )
     return list(found.values())
 

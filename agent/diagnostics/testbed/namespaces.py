@@ -162,13 +162,13 @@ def _ip_netns(command: str, name: str) -> subprocess.CompletedProcess[str]:
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """A report from ``agent.diagnostics.testbed.load_client`` on one round of requests."""
+    """A report from ``agent.diagnostics.testbed.load_client`` on one batch of requests."""
 
     answers: dict[str, int]  # reply counts by server name
     peers: dict[str, int]  # reply counts by the source IP that the server saw
     #: Failure counts by reason: "refused", "timeout", "reset", "unreachable" or an errno name.
     failures: dict[str, int]
-    seconds: float  # how long the client waited for the round to finish
+    seconds: float  # how long the client waited for the batch to finish
     #: With ``--each``, every connection's outcome in order: a server name, or a failure such as
     #: ``!refused``.
     each: tuple[str, ...] = ()

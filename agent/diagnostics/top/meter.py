@@ -3,10 +3,10 @@
 The rules tell us each Service port's endpoints, and conntrack which one a connection ended up at.
 Counters on the rules would credit the first choice, even if failover then retried with another.
 
-A connection is *served* once it has had a reply, and *unanswered* until then. Some UDP protocols
-never reply, so if no endpoint of a UDP port does, all of its flows count as served too. Conntrack
-keeps a closed connection for 10 to 120 s, or until its client reuses the port. Where a reading may
-have missed some for either reason, it marks its figures as lower bounds.
+A connection counts as served once it has had a reply, and as unanswered until then. Some UDP
+protocols never reply, so if no endpoint of a UDP port does, all of its flows count as served too.
+Conntrack keeps a closed connection for 10 to 120 s, or until its client reuses the port. Where a
+reading may have missed some for either reason, it marks its figures as lower bounds.
 
 The failover table tells us which endpoints have refused connections, and which are ejected. The
 agent tells us which Services fail their clients.

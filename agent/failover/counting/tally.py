@@ -117,7 +117,7 @@ def latest_clients(clients: Elements) -> dict[SetKey, list[str]]:
 class Silences:
     """Decides which unanswered handshakes or DNS queries have failed because of their endpoint.
 
-    That leaves out those that a retry saved, and those of a client that is *shut out* of the
+    That leaves out those that a retry saved, and those of a client that is denied at the
     destination, as by a NetworkPolicy. An endpoint's tally starts over when it replies to anyone,
     but a client's own count only when it replies to that client. So if the client's count is the
     higher one, the endpoint has served others while ignoring this client.
@@ -151,13 +151,13 @@ class Silences:
         waiting = {key: each for key, each in clients.items() if key in self._waiting}
         ignored = [key for key in waiting if waiting[key][0] > elements.get(key[:3], (0,))[0]]
         has_answered = answered([key[:3] for key in ignored])  # or else the tally has just expired
-        shut_out = {(*key[:2], key[3]) for key in ignored if key[:3] in has_answered}
+        denied = {(*key[:2], key[3]) for key in ignored if key[:3] in has_answered}
         self._waiting = clients.keys()
 
         clients_of = latest_clients(waiting)
         silent = []
         for key, increase in self._tally.advance(elements, now).items():
-            victims = [ip for ip in clients_of.get(key, ()) if (*key[:2], ip) not in shut_out]
+            victims = [ip for ip in clients_of.get(key, ()) if (*key[:2], ip) not in denied]
             if victims or key not in clients_of:
                 silent.append(Count((*key[:2], self._protocol), increase, victims, [str(key[2])]))
 

@@ -19,7 +19,7 @@ class TableAuditor:
     ``clock`` and ``period``, the time between audits, are in seconds.
 
     Attributes:
-        services: The number of Services, which determines how many audits make a round.
+        services: The number of Services, which determines how many audits cover the table.
     """
 
     def __init__(

@@ -25,11 +25,12 @@ from agent.proxy.state.destinations import DestinationChange, Destinations, Port
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200
-#: The length of a *hold*: a period after ``loadBalancerSourceRanges`` changes, during which the
+#: The cooldown after ``loadBalancerSourceRanges`` changes, during which the
 #: Service address gets no alternates. Retries to an alternate skip the source range check, so
-#: without a hold, a newly blocked client could finish a handshake that it began before the change.
-#: After this long, the failover table has forgotten those handshakes and won't redirect them.
-HOLD_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
+#: without a cooldown, a newly blocked client could finish a handshake that it began before the
+#: change. After this long, the failover table has forgotten those handshakes and won't redirect
+#: them.
+COOLDOWN_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
 
 
 class ElementSyncer:
@@ -50,8 +51,9 @@ class ElementSyncer:
         self._pending: set[Key] = set()  # Services that ``write_pending`` must write
         self._changing: set[Key] = set()  # Services mid-sync, whose rules may be old or new
         self._quarantined: frozenset[Key] = frozenset()
-        # When the hold on each (IP, port) ends. Infinite until the new Service rules are applied.
-        self._held_until: dict[SetKey, float] = {}
+        # When the cooldown of each (IP, port) ends. Infinite until the new Service rules are
+        # applied.
+        self._cooldown_ends: dict[SetKey, float] = {}
 
     @property
     def has_pending(self) -> bool:
@@ -79,12 +81,12 @@ class ElementSyncer:
         self._written = {}
         self._node_elements = set()
         self._pending = set()
-        self._held_until = {}  # the replacement table will have no record of earlier handshakes
+        self._cooldown_ends = {}  # the replacement table will have no record of earlier handshakes
 
     def withdraw(self, changes: Sequence[DestinationChange]) -> None:
         """Delete the alternates that ``changes`` will invalidate. Call this before the sync.
 
-        Addresses whose source ranges change are put on hold, and lose all of their alternates.
+        Addresses whose source ranges change begin a cooldown, and lose all of their alternates.
         """
         self._changing.update(change.service for change in changes)
         if not self._has_table:
@@ -92,11 +94,13 @@ class ElementSyncer:
 
         removed: set[Element] = set()
         for change in changes:
-            held = {key for key, _ in _source_ranges(change.before) - _source_ranges(change.after)}
-            self._held_until |= dict.fromkeys(held, math.inf)
+            changed = {
+                key for key, _ in _source_ranges(change.before) - _source_ranges(change.after)
+            }
+            self._cooldown_ends |= dict.fromkeys(changed, math.inf)
             if written := self._written.get(change.service):
                 stale = stale_alternates(written, change.after, self._destinations.node)
-                stale |= _alternates_at(held, written)
+                stale |= _alternates_at(changed, written)
                 self._written[change.service] = tuple(set(written) - stale)
                 removed |= stale
         if removed:
@@ -107,13 +111,15 @@ class ElementSyncer:
         self._destinations = destinations
         services = {change.service for change in changes}
         self._changing -= services
-        services |= self._hold_changed_node_ips()
+        services |= self._cool_down_changed_node_ips()
 
-        # Start the timers of new holds, unless a Service is still mid-sync. Its old rules could
+        # Start the timers of new cooldowns, unless a Service is still mid-sync. Its old rules could
         # still be admitting clients from the old source ranges.
         if not self._changing:
-            end = self._clock() + HOLD_SECONDS
-            self._held_until = {key: min(until, end) for key, until in self._held_until.items()}
+            end = self._clock() + COOLDOWN_SECONDS
+            self._cooldown_ends = {
+                key: min(until, end) for key, until in self._cooldown_ends.items()
+            }
 
         # A quarantined Service has no rules, as the kernel rejected them, so it must not have
         # alternates either. Rewrite the Services that entered or left quarantine.
@@ -123,31 +129,31 @@ class ElementSyncer:
             self._write(services)
 
     def write_pending(self) -> None:
-        """Queue the Services whose hold has expired, then write one batch of queued Services."""
+        """Queue the Services whose cooldown is over, then write one batch of queued Services."""
         now = self._clock()
-        for key in [key for key, until in self._held_until.items() if until <= now]:
-            del self._held_until[key]
+        for key in [key for key, until in self._cooldown_ends.items() if until <= now]:
+            del self._cooldown_ends[key]
             if destination := self._destinations.at("tcp", (str(key[0]), int(key[1]))):
                 self._pending.add(destination.port.service)
         if self._pending:
             self._write(list(islice(self._pending, _SERVICES_PER_STEP)))
 
-    def _hold_changed_node_ips(self) -> set[Key]:
-        """Put a hold on load balancer IPs that were just added to or removed from this node.
+    def _cool_down_changed_node_ips(self) -> set[Key]:
+        """Start a cooldown for load balancer IPs that were just added to or removed from this node.
 
         This only applies to IPs with ``loadBalancerSourceRanges``. While such an IP belongs to the
         node, an unrelated host port or node port rule can DNAT a blocked client's SYN. The failover
         rules would take that DNAT to mean that the client is allowed, and could send its retry to
         an alternate (see ``restricted_keys``).
 
-        Returns the Services whose IPs were put on hold.
+        Returns the Services whose IPs began a cooldown.
         """
         moved = self._node_ips ^ self._destinations.node_ips
         self._node_ips = self._destinations.node_ips
         services = set()
         for destination in self._destinations if moved and self._has_table else ():
             for key in restricted_keys(destination, moved):
-                self._held_until[key] = math.inf
+                self._cooldown_ends[key] = math.inf
                 services.add(destination.port.service)
         return services
 
@@ -177,7 +183,7 @@ class ElementSyncer:
         if service in self._changing or service in self._quarantined:
             return {element for element in elements if element[0] not in sets.ALTERNATE_MAPS}
         if any(destination.port.source_ranges for destination in ports):
-            return elements - _alternates_at(self._held_until, elements)
+            return elements - _alternates_at(self._cooldown_ends, elements)
         return elements
 
 

@@ -1,7 +1,7 @@
 """What the agent needs to know about the sets and maps of the ``onenth-failover`` nftables table.
 
-The files in ``template/`` declare and explain them. The agent fills the *static* sets. The rules
-fill the *dynamic* sets, whose elements expire.
+The files in ``template/`` declare and explain them. The agent fills the static sets. The rules
+fill the dynamic sets, whose elements expire.
 """
 
 from typing import NamedTuple

@@ -3,12 +3,11 @@
 The table's rules are fixed; only set and map elements, such as the alternates, change with the
 Services.
 
-A *Service sync* is an update of the Services' own rules, which are in another table.
-
-**Service syncs never wait for the table to be rewritten.** nft writes the rules in the background.
-The main loop only writes set elements, and splits long tasks into short steps. If a write
-fails, we report the error and rewrite the whole table, after the same ``RecoveryBackoff`` as for
-Service syncs. Only if nft itself keeps failing, as on an unsuitable kernel, does the delay grow.
+**Syncs of the Service rules never wait for this table to be rewritten.** nft writes the rules in
+the background. The main loop only writes set elements, and splits long tasks into short steps. If a
+write fails, we report the error and rewrite the whole table, after the same ``RecoveryBackoff`` as
+for Service syncs. Only if nft itself keeps failing, as on an unsuitable kernel, does the delay
+grow.
 
 **An alternate is always an endpoint that the Service's own rules could select.** It is deleted
 before the sync that removes the endpoint, and added only after a sync has succeeded. If the table's

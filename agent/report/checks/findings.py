@@ -1,4 +1,4 @@
-"""The data model for *findings*: the problems on a node that ``onenth verify`` reports."""
+"""The data model for findings: the problems on a node that ``onenth verify`` reports."""
 
 import enum
 from collections.abc import Iterable, Sequence

@@ -1,9 +1,9 @@
 """Accept and limit an HTTP server's connections so that a flood can't starve health probes.
 
-- Connections are accepted in batches called *rounds*, each of which drains the kernel's accept
+- Connections are accepted in batches, each of which drains the kernel's accept
   queues. The queues are FIFO, so the only way to reach a probe is to accept everything ahead of it.
   This is cheap: accepting and closing a connection costs about a tenth as much as responding to it.
-- When a limit is exceeded, the pool doesn't turn away the new connection. It closes (*evicts*) the
+- When a limit is exceeded, the pool doesn't turn away the new connection. It evicts the
   oldest connection of the client that has the most. A flooding client thus displaces only its own
   connections, and idle connections can't lock out a probe.
 """
@@ -18,9 +18,9 @@ from dataclasses import dataclass
 
 #: The listen(2) backlog of each port. This is the default value of net.core.somaxconn.
 BACKLOG = 4096
-#: Limit on the connections accepted per round. The ports share it proportionally: if twice this
-#: many connections are waiting, a round accepts half of each port's queue, rounded up.
-_MAX_PER_ROUND = 2 * BACKLOG
+#: Limit on the connections accepted per batch. The ports share it proportionally: if twice this
+#: many connections are waiting, a batch accepts half of each port's queue, rounded up.
+_MAX_PER_BATCH = 2 * BACKLOG
 #: Extracts ``tcpi_unacked`` from ``struct tcp_info``. For a listening socket, that field holds the
 #: length of the accept queue.
 _QUEUE_LENGTH = struct.Struct("=24xI")
@@ -33,7 +33,7 @@ class HttpConnection:
     sock: socket.socket
     address: str  # the client's IP
     port: socket.socket  # the listening socket
-    task: asyncio.Task[None] | None = None  # serves the request; None until the round ends
+    task: asyncio.Task[None] | None = None  # serves the request; None until the batch ends
 
 
 class ConnectionPool:
@@ -82,7 +82,7 @@ class ConnectionPool:
             loop.remove_reader(self._ports.fileno())
 
     async def accept(self) -> None:
-        """Run one round: accept the queued connections, and start serving those not evicted.
+        """Handle one batch: accept the queued connections, and start serving those not evicted.
 
         Raises:
             OSError: accept(2) failed, for example because there are too many open files.
@@ -91,7 +91,7 @@ class ConnectionPool:
         # Accept only as many as are queued right now. A client can reconnect as fast as we close
         # its connections, so the queue might never become empty.
         queued = {port: _queue_length(port) for port in ports}
-        share = min(1.0, _MAX_PER_ROUND / (sum(queued.values()) or 1))
+        share = min(1.0, _MAX_PER_BATCH / (sum(queued.values()) or 1))
 
         try:
             for port, length in queued.items():
@@ -106,7 +106,7 @@ class ConnectionPool:
         return [connection for group in self._by_address.values() for connection in group]
 
     async def _accept_one(self, port: socket.socket) -> None:
-        if port.fileno() < 0:  # closed during this round
+        if port.fileno() < 0:  # closed during this batch
             return
         try:
             sock, (address, *_) = port.accept()

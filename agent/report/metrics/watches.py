@@ -16,7 +16,7 @@ from agent.proxy.cluster.source import (
 from agent.report.metrics.catalog import Metrics
 
 #: If a watch recovers but fails again within this time of the previous failure, both failures are
-#: timed as one continuous problem (a *streak*).
+#: timed as one continuous problem.
 _MAX_STREAK_GAP_SECONDS = 60.0
 
 

@@ -1,7 +1,7 @@
 """The record of which Services fail their clients, why, and since when.
 
-A *series* is a Service port and a reason for failing. An *outage* is a run of its failures without
-a quiet minute in between.
+There is one series, as in Prometheus, for each Service port and reason. An *outage* is a run of its
+failures without a quiet minute in between.
 
 Tenants decide how many Services fail, so the number of series is bounded. A failure that finds no
 room is counted without the Service's name or, if necessary, without its namespace too. Outages

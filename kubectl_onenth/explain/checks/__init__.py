@@ -1,6 +1,6 @@
-"""Step 2 of ``kubectl onenth explain``: draw conclusions from the collected facts.
+"""Stage 3 of ``kubectl onenth explain``: draw conclusions from the collected facts.
 
-The checks do no I/O. ``CHECKS`` in ``steps.py`` lists them in order of precedence. ``Facts`` in
+The checks do no I/O. ``CHECKS`` in ``pipeline.py`` lists them in order of precedence. ``Facts`` in
 ``facts.py`` has the data that they can use. A Pod or Service field is decoded only if it is
 declared in ``kubectl_onenth/objects/``.
 

@@ -1,7 +1,7 @@
 """Word the failures of ``explain --connect``, and name the NetworkPolicies that may matter.
 
 A failure is named after the rule or hop in its trace. If no node saw a probe being stopped, the
-plain connection from the endpoint's *own node*, where it runs, tells a broken pod from a broken
+plain connection from the endpoint's own node tells a broken pod from a broken
 network.
 """
 

@@ -1,7 +1,6 @@
 """Check that the Service exists, and has an address and a port that the client can use.
 
-This is one of the checks of ``kubectl onenth explain``. The *target* is the Service, IP or node
-port that the user asked about.
+This is one of the checks of ``kubectl onenth explain``.
 """
 
 from collections.abc import Iterator

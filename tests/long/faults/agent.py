@@ -57,7 +57,7 @@ def shorten_timeouts() -> None:
         (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
-        (element_syncer, "HOLD_SECONDS", 1),
+        (element_syncer, "COOLDOWN_SECONDS", 1),
         (node_directory, "_MAX_BACKOFF_SECONDS", 1.0),
         (state_machine, "_MAX_UNANSWERED_INTERVAL_SECONDS", 1.0),
     ):

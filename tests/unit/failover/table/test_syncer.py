@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from agent.addresses import Family
 from agent.errors import KernelError
 from agent.failover.table import rules
-from agent.failover.table.element_syncer import HOLD_SECONDS
+from agent.failover.table.element_syncer import COOLDOWN_SECONDS
 from agent.failover.table.elements import all_elements
 from agent.failover.table.reader import read_template
 from agent.failover.table.sets import ALTERNATE_MAPS, ALTERNATES, Element
@@ -383,7 +383,7 @@ def test_load_balancer_ip_temporarily_has_no_alternates_after_its_source_ranges_
     for ranges, alternates in ((["10.0.0.0/8"], {A, B}), (["10.0.0.0/9"], set())):
         harness.put(A, B, type="LoadBalancer", ingress=[ip], loadBalancerSourceRanges=ranges)
         assert (harness.alternates(ip), harness.alternates()) == (alternates, {A, B})
-    harness.advance(HOLD_SECONDS - 1)
+    harness.advance(COOLDOWN_SECONDS - 1)
     assert harness.alternates(ip) == set()
     harness.advance(1)
     assert harness.alternates(ip) == {A, B}
@@ -398,7 +398,7 @@ def test_load_balancer_ip_with_source_ranges_has_no_alternates_while_it_is_a_nod
         harness.destinations.node_ips = frozenset(node_ips)
         harness.sync()
         assert (harness.alternates(ip), harness.alternates()) == (set(), {A, B})
-        harness.advance(HOLD_SECONDS)
+        harness.advance(COOLDOWN_SECONDS)
         assert harness.alternates(ip) == later
         assert harness.is_complete()
 

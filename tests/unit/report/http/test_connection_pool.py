@@ -88,7 +88,7 @@ def test_one_round_drains_a_long_queue_alongside_short_ones(
     the probe (client 115) waits behind 110 others. If the budget were split evenly (20 per port),
     reaching the probe would take six rounds.
     """
-    monkeypatch.setattr("agent.report.http.connection_pool._MAX_PER_ROUND", 120)
+    monkeypatch.setattr("agent.report.http.connection_pool._MAX_PER_BATCH", 120)
     for port in [1, 2, 3, 4, 5] + [0] * 110:
         server.connect(FLOODER, port)
     server.connect(PROBER)
