@@ -6,4 +6,4 @@ The top-level modules' own terms:
 - *case*: One instance of a condition, such as one quarantined Service.
 """
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"

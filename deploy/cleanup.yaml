@@ -12,7 +12,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth-cleanup
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   selector:
     matchLabels:
@@ -61,7 +61,7 @@ spec:
           type: RuntimeDefault
       initContainers:
         - name: cleanup
-          image: "onenth:0.3.0"
+          image: "onenth:0.4.0"
           imagePullPolicy: IfNotPresent
           args:
             - cleanup
@@ -84,7 +84,7 @@ spec:
       containers:
         # DaemonSet pods can't complete, so the pod reports success by becoming ready.
         - name: done
-          image: "onenth:0.3.0"
+          image: "onenth:0.4.0"
           imagePullPolicy: IfNotPresent
           command: [sleep, infinity]
           securityContext:

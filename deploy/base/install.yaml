@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -17,7 +17,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 rules:
   - apiGroups: [""]
     resources: [services, nodes]
@@ -41,7 +41,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -60,7 +60,7 @@ metadata:
     app.kubernetes.io/component: service-proxy
     app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.3.0
+    app.kubernetes.io/version: 0.4.0
 spec:
   selector:
     matchLabels:
@@ -115,7 +115,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: onenth
-          image: "onenth:0.3.0"
+          image: "onenth:0.4.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: NODE_NAME

@@ -10,7 +10,7 @@ spec:
   source:
     repoURL: ghcr.io/example/charts
     chart: onenth
-    targetRevision: 0.3.0
+    targetRevision: 0.4.0
     helm:
       valuesObject:
         apiServer: https://192.0.2.10:6443

@@ -7,7 +7,7 @@ metadata: {name: onenth, namespace: kube-system}
 spec:
   interval: 1h
   url: oci://ghcr.io/example/charts/onenth
-  ref: {tag: 0.3.0}
+  ref: {tag: 0.4.0}
 ---
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease

@@ -2,7 +2,7 @@
 # repository's owner. This goes in Chart.yaml:
 dependencies:
   - name: onenth
-    version: 0.3.0
+    version: 0.4.0
     repository: oci://ghcr.io/example/charts
     condition: onenth.enabled
 ---

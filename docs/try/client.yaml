@@ -13,7 +13,7 @@ spec:
       terminationGracePeriodSeconds: 1 # Python ignores SIGTERM when it runs as PID 1.
       containers:
         - name: client
-          image: onenth:0.3.0
+          image: onenth:0.4.0
           command: [python, -c]
           args:
             - |

@@ -21,7 +21,7 @@ spec:
             matchLabels: {app: web}
       containers:
         - name: web
-          image: onenth:0.3.0
+          image: onenth:0.4.0
           # Run the server under a shell, because "kill -9 -1" spares PID 1.
           # The sleep gives "kubectl exec" time to return before the container exits.
           command: [sh, -c, 'hostname >/tmp/index.html; cd /tmp; python -c "$0"; sleep 2']

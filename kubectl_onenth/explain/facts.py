@@ -1,7 +1,6 @@
 """The API objects that ``kubectl onenth explain`` reads. With the evidence, they feed the checks.
 
-The client nodes are those where
-the client's connections start or enter the cluster.
+The client nodes are those where the client's connections start or enter the cluster.
 """
 
 import dataclasses
