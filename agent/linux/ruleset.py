@@ -13,9 +13,9 @@ from agent.linux.nftables_outline import TableOutline
 class RulesetPoller:
     """Counts commits, and reads the outline of tables. Not thread-safe.
 
-    The kernel has one generation ID for all tables, so the whole agent shares one
-    instance, and tells it about its own commits. A miscount only costs a needless poll, or leaves a
-    change to the next audit.
+    The kernel has one generation ID for all tables, so the whole agent shares one instance, and
+    tells it about its own commits. A miscount only costs a needless poll, or leaves a change to the
+    next audit.
     """
 
     def __init__(self) -> None:

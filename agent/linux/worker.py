@@ -1,7 +1,7 @@
 """A base class for background threads that run a task repeatedly, within a CPU budget.
 
-Workers compete with the main thread for the GIL. After each run of its task, a worker
-therefore sleeps in proportion to the CPU time it used, no matter how often it is woken.
+Workers compete with the main thread for the GIL. After each run of its task, a worker therefore
+sleeps in proportion to the CPU time it used, no matter how often it is woken.
 """
 
 import math

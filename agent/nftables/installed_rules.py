@@ -52,8 +52,8 @@ class NftablesRules:
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:
         """Return which of onenth and kube-proxy have a table in any of ``families``.
 
-        A ``kube-proxy`` table doesn't count if it is only onenth's stub for Calico. A dormant
-        (disabled) ``onenth`` table doesn't count either.
+        A ``kube-proxy`` table doesn't count if it is only onenth's placeholder for Calico. A
+        dormant (disabled) ``onenth`` table doesn't count either.
         """
         proxies = set()
         if any(active_table_handle(family, TABLE) is not None for family in families):

@@ -70,8 +70,8 @@ class Nft:
     def has_kube_proxy_table(self) -> bool:
         """Return whether kube-proxy's nftables mode has a table in this IP family.
 
-        Returns False if the ``kube-proxy`` table is only the stub that onenth keeps so that Calico
-        auto-detects nftables.
+        Returns False if the ``kube-proxy`` table is only the placeholder that onenth keeps so that
+        Calico auto-detects nftables.
         """
         return calico.has_kube_proxy_table(self._family)
 

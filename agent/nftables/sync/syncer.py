@@ -56,7 +56,7 @@ class NftablesSyncer(FamilySyncer):
         self._is_first_sync = True  # until one succeeds
         self._is_table_unknown = True  # whether the next write must replace the entire content
         self._recreates_table = False  # whether it must delete the table first
-        self._doubtful_chain = ""  # a static chain that the next write must restore
+        self._dirty_chain = ""  # a static chain that the next write must restore
 
     def crowded_ports(self) -> set[str]:
         """Return the Service ports whose affinity sets have refused a client in recent minutes."""
@@ -88,9 +88,9 @@ class NftablesSyncer(FamilySyncer):
             self._replace(result)
             self._audit.record_static_chains(base_chains(self.node))
         else:
-            if self._doubtful_chain:
-                self._commit(result, [self._static_chain_commands(self._doubtful_chain)])
-                self._audit.record_static_chains([self._doubtful_chain])
+            if self._dirty_chain:
+                self._commit(result, [self._static_chain_commands(self._dirty_chain)])
+                self._audit.record_static_chains([self._dirty_chain])
             if commands := self.rules.changes():
                 operation = Operation(
                     commands, len(commands), self.rules.pending, self._split_changes()
@@ -99,7 +99,7 @@ class NftablesSyncer(FamilySyncer):
 
         self.rules.accept()
         self._is_first_sync = self._is_table_unknown = self._recreates_table = False
-        self._doubtful_chain = ""
+        self._dirty_chain = ""
 
     def _split_changes(self) -> Iterator[Operation[str]]:
         self._is_table_unknown = True  # in case only some of the operations succeed
@@ -186,7 +186,7 @@ class NftablesSyncer(FamilySyncer):
         """Doubt a single edited chain. Any more damage suggests a flush or a restored copy."""
         match drift:
             case [item] if item.what == "changed" and item.chain in base_chains(self.node):
-                self._doubtful_chain = item.chain
+                self._dirty_chain = item.chain
                 return True
         return False
 

@@ -47,7 +47,7 @@ _SizedChain = tuple[ChainId, Key | None, int]
 #: About how many rules to check between two syncs. Legacy reads the whole table each time.
 _RULES_PER_CHUNK = 1000
 _RULES_PER_LEGACY_CHUNK = 60_000
-#: A full sync has no reason to pause, so on nft, its chunks only limit the memory.
+#: A full sync runs to its end, so on nft, its chunks only limit its memory use.
 _RULES_PER_FULL_CHUNK = 10_000
 #: How many chains' use counts to check between two syncs.
 _COUNTS_PER_CHUNK = 2000
