@@ -183,7 +183,7 @@ class NftablesSyncer(FamilySyncer):
         return self._audit.check_all()
 
     def _repair_in_place(self, drift: Sequence[Drift]) -> bool:
-        """Doubt a single edited chain. Any more damage suggests a flush or a restored copy."""
+        """Mark a single edited chain dirty. More damage suggests a flush or a restored copy."""
         match drift:
             case [item] if item.what == "changed" and item.chain in base_chains(self.node):
                 self._dirty_chain = item.chain
