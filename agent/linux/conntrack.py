@@ -3,8 +3,6 @@
 The table can hold a million entries and changes during a dump, so entries are streamed. Only the
 protocol, addresses and ports are decoded up front, from fixed offsets in each message.
 
-``ConntrackEntry.endpoint`` is the address that replies come from, where DNAT sent the connection.
-
 Deletion has to guard against a race. An entry that points to a removed endpoint can expire before
 we delete it, and the client's next packet can create a valid entry with the same original tuple. To
 leave the new entry alone, we delete by reply tuple, which contains the removed endpoint.
