@@ -4,9 +4,9 @@ When the client retransmits its SYN, the rules in the ``onenth-failover`` nftabl
 to an alternate. Listing every endpoint there would double the size of the ruleset, so each
 destination, written as ``(IP, port)`` or ``(node port,)``, gets at most five.
 
-Each of the five slots is an nftables map from destination to endpoint IP. All of
-a destination's alternates must use the same port, which is stored once, in a separate map.
-In Python, a map element looks like ``("alternate-0", ("10.96.0.1", 80, "10.1.0.2"))``.
+Each of the five slots is an nftables map from destination to endpoint IP. All of a destination's
+alternates must use the same port, which is stored once, in a separate map. In Python, a map element
+looks like ``("alternate-0", ("10.96.0.1", 80, "10.1.0.2"))``.
 
 An alternate normally keeps its slot while the Service sends traffic to that endpoint, so most
 changes to a large Service don't touch the maps. Retries depend on this too: the rules pick a slot

@@ -25,11 +25,10 @@ from agent.proxy.state.destinations import DestinationChange, Destinations, Port
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200
-#: The cooldown after ``loadBalancerSourceRanges`` changes, during which the
-#: Service address gets no alternates. Retries to an alternate skip the source range check, so
-#: without a cooldown, a newly blocked client could finish a handshake that it began before the
-#: change. After this long, the failover table has forgotten those handshakes and won't redirect
-#: them.
+#: The cooldown after ``loadBalancerSourceRanges`` changes, during which the Service address gets no
+#: alternates. Retries to an alternate skip the source range check, so without a cooldown, a newly
+#: blocked client could finish a handshake that it began before the change. After this long, the
+#: failover table has forgotten those handshakes and won't redirect them.
 COOLDOWN_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
 
 

@@ -1,6 +1,6 @@
 """Run an agent that doesn't notice drift by itself, so that it stays for ``onenth verify`` to find.
 
-If ``$PAUSE_AUDIT`` names a file that exists, a full audit writes to it after its first slice, and
+If ``$PAUSE_AUDIT`` names a file that exists, a full audit writes to it after its first chunk, and
 then makes no progress until the file is deleted.
 """
 
@@ -22,14 +22,14 @@ AuditAll = Callable[[Any], Iterator[list[Drift] | None]]
 
 def _pausable(audit_all: AuditAll, pause: Path) -> AuditAll:
     def run(syncer: Any) -> Iterator[list[Drift] | None]:
-        slices = audit_all(syncer)
-        yield next(slices)
+        chunks = audit_all(syncer)
+        yield next(chunks)
         if pause.is_file():
             pause.write_text("paused", "ascii")
         while pause.is_file():
             time.sleep(0.02)
             yield []
-        yield from slices
+        yield from chunks
 
     return run
 
