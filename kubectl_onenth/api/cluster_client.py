@@ -1,8 +1,11 @@
 """The kubectl plugin's read-only API client, which turns failures into user-facing errors."""
 
+import contextlib
+import email.utils
 import functools
 import re
 import socket
+import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from urllib.parse import quote
@@ -72,6 +75,10 @@ class ClusterClient(Client):
         context: The kubeconfig context to connect with.
         timeout: The connect and read timeout, in seconds.
         warn: Called with a message for each invalid object that is left out of a list.
+
+    Attributes:
+        server_time: The Unix time of the latest list, by the API server's clock. Unlike the user's,
+            that is likely to agree with the objects' timestamps.
     """
 
     def __init__(self, context: KubeContext, timeout: float, warn: Callable[[str], None]) -> None:
@@ -82,6 +89,7 @@ class ClusterClient(Client):
         self._timeout = timeout
         self._warn = functools.cache(warn)  # Warn only once, even if a list is fetched again.
         self._has_authenticated = False
+        self.server_time = time.time()
         self.kubelet_dns = functools.cache(self._kubelet_dns)
 
     def connect(self) -> socket.socket:
@@ -192,6 +200,9 @@ class ClusterClient(Client):
         try:
             with self._list_at(resource.path(namespace), timeouts, **selectors) as response:
                 self._has_authenticated = True
+                with contextlib.suppress(ValueError):
+                    date = response.headers.get("Date", "")
+                    self.server_time = email.utils.parsedate_to_datetime(date).timestamp()
                 body = response.read(_MAX_LIST_BYTES)
             return list(_decode_items(body, kind, self._warn))
         except ApiError as error:

@@ -92,7 +92,7 @@ class Facts:
             that match its selector.
         dns: None unless the user named an existing Service.
         caveats: Sentences that say what was assumed, skipped or couldn't be read.
-        read_at: When the objects were read, as a Unix time.
+        read_at: When the objects were read, as a Unix time by the API server's clock.
         earlier: The objects as the command read them before, oldest first.
     """
 

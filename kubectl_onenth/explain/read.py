@@ -6,7 +6,6 @@ the result says so in a caveat, so that a user with limited permissions still ge
 
 import contextlib
 import itertools
-import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -112,7 +111,7 @@ class ObjectReader:
             other_namespaces=self._other_namespaces(target, service, pods),
             dns=dns,
             caveats=caveats,
-            read_at=time.time(),
+            read_at=self._api.server_time,
         )
 
     def _add_nodes(self, ports: Iterable[CheckedPort], pods: PodIndex) -> None:

@@ -51,12 +51,12 @@ def check_source_ranges(facts: Facts) -> Iterator[Conclusion]:
         elif ip and facts.is_outside_source_ranges(destination):
             text = f"{port.service.describe_source_ranges(destination)}, not {ip}"
             yield Conclusion(text, brief=f"the load balancer's source ranges deny {ip}")
-    if facts.target.service and not facts.client.can_be_external:
-        yield from _denied_internal_client(facts)
 
 
-def _denied_internal_client(facts: Facts) -> Iterator[Conclusion]:
+def check_denied_internal_client(facts: Facts) -> Iterator[Conclusion]:
     """Yield a note if a pod or node, whose probes go to the cluster IP, can't use the balancer."""
+    if not facts.target.service or facts.client.can_be_external:
+        return
     client_ips = [*facts.client.ips.values()] or [ip for n in facts.client_nodes for ip in n.ips]
     for service, spec, family, _ in facts.ports:
         ips = [ip for ip in client_ips if Family.of(ip) is family]
@@ -92,7 +92,9 @@ def check_ejections(facts: Facts) -> Iterator[Conclusion]:
         nodes = nodes_text(facts, unique(node for node, _ in pairs))
         ips = abbreviate_list(unique(endpoint.ip for _, endpoint in pairs))
         traffic = "connections" if any(each in own for _, each in pairs) else "DNS queries"
-        text = f"{dead or ips} is unreachable, so {traffic} go to the other endpoints"
+        # If the node has responded to us, it may be the others that are cut off.
+        origin = f" from {nodes}" if dead in facts.evidence.reports else ""
+        text = f"{dead or ips} is unreachable{origin}, so {traffic} go to the other endpoints"
         note = f"Ejected on {nodes}: {ips}."
         yield Conclusion(text, (note,), Severity.NOTE, unchecked=(dead,))
 

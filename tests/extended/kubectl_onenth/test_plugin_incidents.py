@@ -4,6 +4,7 @@ The line alone must be enough for the next step. The pods web-1 and ``client`` a
 web-2 is on node-2.
 """
 
+import email.utils
 import time
 
 import pytest
@@ -290,3 +291,29 @@ def test_wide_output_names_the_paths_of_a_node_with_mixed_results(shop: Shop) ->
 
     assert "node-1: from pod client to 10.96.0.1:80/tcp: 1500-byte packets are lost" in shop.output
     assert "node-1: from the node to 10.96.0.1:80/tcp: accepted" in shop.output
+
+
+def test_a_restart_does_not_hide_that_a_node_drops_connections(shop: Shop) -> None:
+    web = service(oom_killed(150, ready=True), internalTrafficPolicy="Local")
+
+    verdict, _ = shop.explain(CONNECT, *web)
+
+    assert verdict.startswith("connections are dropped on node-2: no local endpoints")
+
+
+def test_a_restart_is_dated_by_the_clusters_clock(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cluster's clock is two hours ahead of the user's, and the restart was an hour ago."""
+    date = email.utils.formatdate(time.time() + 7200, usegmt=True)
+    monkeypatch.setattr("aiohttp.web_response.rfc822_formatted_time", lambda: date)
+
+    assert shop.explain(CONNECT, *service(oom_killed(-3600, ready=True))) == CONNECTIONS_PASS
+
+
+def test_an_ejected_node_that_responds_is_unreachable_only_from_some_nodes(shop: Shop) -> None:
+    shop.report_fields = {"node-1": {"ejected": {"10.96.0.1": ["10.64.1.2"]}}}
+
+    verdict, _ = shop.explain("svc/web", *service())
+
+    assert verdict.startswith("node-2 is unreachable from node-1, so connections go to the other")

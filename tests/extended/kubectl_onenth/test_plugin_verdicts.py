@@ -132,7 +132,7 @@ def test_an_ejected_dns_pod_is_not_taken_for_an_endpoint_of_the_service(shop: Sh
     shop.dns = dns_service(server(252, "kube-system"), server(253, "kube-system"))
     shop.report_fields = {"node-1": {"ejected": {"10.96.0.10": ["10.64.1.253"]}}}
     shop.explain(CONNECTING, *service())
-    assert "node-2 is unreachable, so DNS queries go to the other endpoints" in shop.output
+    assert "node-2 is unreachable from node-1, so DNS queries go to the other" in shop.output
 
 
 @pytest.mark.parametrize("arguments", ["10.96.0.1:80", "svc/web --from=node"])
