@@ -8,12 +8,17 @@ from typing import NamedTuple
 from agent.first_line import Rank, Statement
 from agent.proxy.state.failures import Reason
 from agent.report.status.document import FailingService
-from agent.report.status.statements import failure_statements, is_current, unreachable_statements
+from agent.report.status.statements import (
+    failure_statements,
+    has_wildcard,
+    is_current,
+    unreachable_statements,
+)
 from agent.text import abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.reports.cluster_report import unchecked_nodes, unchecked_statements
 from kubectl_onenth.reports.failing_services import merge_failing
-from kubectl_onenth.reports.pod_names import PodNames
+from kubectl_onenth.reports.pod_names import PodNames, name_or_ip
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
 
 #: Fewer Services than this can fail at one node by coincidence.
@@ -81,7 +86,7 @@ def dead_nodes(responses: Responses) -> list[str]:
 
 def _is_unresponsive(response: Observations | NoResponse) -> bool:
     causes = NoResponseCause.TIMEOUT, NoResponseCause.ERROR
-    return isinstance(response, NoResponse) and response.cause in causes
+    return isinstance(response, NoResponse) and response.cause in causes and not response.has_run
 
 
 def _partitions(seen: Mapping[str, Observations], down: Sequence[str]) -> Iterator[Statement]:
@@ -118,42 +123,60 @@ def _node_problems(seen: Mapping[str, Observations], total: int) -> Iterator[Sta
 
 
 def _network_failures(failures: Mapping[str, Sequence[FailingService]]) -> list[_Failure]:
-    """Return the current failures that a node's firewall or routes could be causing."""
+    """Return the current failures that a node's firewall or routes could be causing.
+
+    If a Service has also been without endpoints, its pods are the likelier cause.
+    """
+    pairs = [(node, each) for node, group in failures.items() for each in group]
+    unready = {each.service for _, each in pairs if each.reason == Reason.NO_ENDPOINTS}
     return [
         (node, each)
-        for node, group in failures.items()
-        for each in group
-        if each.reason in {Reason.UNANSWERED, Reason.REFUSED} and is_current(each)
+        for node, each in pairs
+        if each.reason in {Reason.UNANSWERED, Reason.REFUSED}
+        and is_current(each)
+        and each.service not in unready
     ]
 
 
 def _common_node(failures: Sequence[_Failure], names: PodNames) -> Statement | None:
     """Name the only node that has either the clients or the silent pods of every failure.
 
-    There is none if few Services fail, or if one client, pod or namespace explains them as well.
+    There is none if few Services fail, if one client, pod or namespace explains them as well, or if
+    we can't tell where any of the silent endpoints are.
     """
     services = unique(truncate(each.service) for _, each in failures)
-    clients = {ip for _, each in failures for ip in each.clients}
-    endpoints = {ip for _, each in failures for ip in each.endpoints}
-    if len(services) < _MIN_SERVICES or len(clients) == 1 or len(endpoints) == 1:
+    if len(services) < _MIN_SERVICES:
         return None
 
+    # A pod counts once, although it may have an IP in each family.
+    clients: set[str] = set()
+    endpoints: set[str] = set()
     # Each failure's two ends: the clients' node, and the pods' node if that is a single, known one.
     ends = []
+    is_located = False
     for node, each in failures:
-        pods = [names.endpoint(ip, each) for ip in each.endpoints]
-        hosts = {pod.spec.node_name if pod else "" for pod in pods}
+        pods = {ip: names.endpoint(ip, each) for ip in each.endpoints}
+        clients.update(name_or_ip(names.client(ip, node, each), ip) for ip in each.clients)
+        endpoints.update(name_or_ip(pod, ip) for ip, pod in pods.items())
+        is_located |= any(pods.values())
+        hosts = {pod.spec.node_name if pod else "" for pod in pods.values()}
         ends.append((node, hosts.pop() if len(hosts) == 1 else ""))
     candidates = set.intersection(*map(set, ends)) - {""}
-    if len(candidates) != 1:
+    if (
+        len(candidates) != 1
+        or 1 in {len(clients), len(endpoints)}
+        or (endpoints and not is_located)
+    ):
         return None
 
     (node,) = candidates
     is_at, is_from = (all(end[side] == node for end in ends) for side in (1, 0))
-    namespaces = {service.partition("/")[0] for service in services}
-    may_be_policy = len(namespaces) == 1 and all(each.hint for _, each in failures)
-    if may_be_policy and (is_at or is_from):
+    # A namespace's NetworkPolicy may ignore the clients, or its servers may refuse them.
+    is_one_namespace = len({service.partition("/")[0] for service in services}) == 1
+    are_ambiguous = all(each.hint or each.reason == Reason.REFUSED for _, each in failures)
+    if is_one_namespace and are_ambiguous and (is_at or is_from):
         return None
     where = "at" if is_at else "from" if is_from else "at and from"
-    text = f"connections to {len(services):,} Services fail {where}"
+    count = f"{'at least ' if has_wildcard(services) else ''}{len(services):,}"
+    text = f"connections to {count} Services fail {where}"
     return Statement(Rank.CAUSE, text, [node], detail=abbreviate_list(services))

@@ -8,7 +8,7 @@ from agent.proxy.state.failures import first_named, severity
 from agent.report.status.document import QUIET_SECONDS, FailingService, FailureCount, worst_first
 from agent.text import format_age, group_by, truncate, unique
 from kubectl_onenth.reports.lines import Line, first_items, node_list, table
-from kubectl_onenth.reports.pod_names import PodNames, full_name
+from kubectl_onenth.reports.pod_names import PodNames, name_or_ip
 from kubectl_onenth.reports.responses import check_counts
 
 _MAX_ROWS = 20
@@ -91,7 +91,7 @@ def _with_pods(row: FailingRow, reports: Sequence[_Report], names: PodNames) -> 
     pods |= {ip: names.endpoint(ip, endpoints[ip]) for ip in row.endpoints}
 
     def named(ips: Iterable[str]) -> tuple[str, ...]:
-        return first_named(full_name(pod) if (pod := pods[ip]) else ip for ip in ips)
+        return first_named(name_or_ip(pods[ip], ip) for ip in ips)
 
     return msgspec.structs.replace(row, clients=named(row.clients), endpoints=named(row.endpoints))
 

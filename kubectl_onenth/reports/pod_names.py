@@ -52,7 +52,7 @@ class PodNames:
         with contextlib.suppress(InspectionError):
             for pod in self._list_pods(namespace, **selectors):
                 for ip in () if pod.spec.host_network else pod.ips.values():
-                    self._owners.setdefault(ip, {})[full_name(pod)] = pod
+                    self._owners.setdefault(ip, {})[name_or_ip(pod, ip)] = pod
 
     def _owner(self, ip: str, failure: FailingService, *, is_latest: bool) -> PodObject | None:
         """Return the pod that had an IP when it failed, or None if that is uncertain.
@@ -74,9 +74,9 @@ class PodNames:
         return newest if _created(newest) <= earliest else None
 
 
-def full_name(pod: PodObject) -> str:
-    """Return ``namespace/name``."""
-    return f"{pod.namespace}/{pod.name}"
+def name_or_ip(pod: PodObject | None, ip: str) -> str:
+    """Return a pod's ``namespace/name``, or the IP if its pod is unknown."""
+    return f"{pod.namespace}/{pod.name}" if pod else ip
 
 
 def _created(pod: PodObject) -> float:

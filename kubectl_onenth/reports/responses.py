@@ -60,6 +60,7 @@ class NoResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str
     remedy: str = ""
     version: str = ""  # the agent's version, if the cause is OTHER_VERSION
+    has_run: bool = False  # whether the command ran and failed, which shows that the node is up
 
 
 class InvalidResponseError(ValueError):
@@ -181,7 +182,8 @@ def format_mismatch(version: str) -> NoResponse:
 def unknown_version() -> NoResponse:
     """Describe an agent whose output is unusable because it didn't report its version."""
     remedy = "Check that 'onenth identify' works in the agent's pod, or upgrade the agents."
-    return NoResponse(NoResponseCause.ERROR, "cannot determine the agent's version", remedy)
+    reason = "cannot determine the agent's version"
+    return NoResponse(NoResponseCause.ERROR, reason, remedy, has_run=True)
 
 
 def timed_out(seconds: float) -> NoResponse:

@@ -133,6 +133,11 @@ def is_current(row: FailureCount) -> bool:
     return row.idle <= _CURRENT_SECONDS and row.connections > 1
 
 
+def has_wildcard(services: Iterable[str]) -> bool:
+    """Return whether a name such as ``shop/*`` stands for more Services than a node can list."""
+    return any("*" in service for service in services)
+
+
 def not_ejected(status: Status) -> list[FailingService]:
     """Return a node's failures, except those at endpoints that it has since ejected."""
 
@@ -148,10 +153,10 @@ def failure_statements(rows: Sequence[FailureCount]) -> Iterator[Statement]:
     failures = [row for row in rows if row.reason in OUTAGE_REASONS]
     if current := [row for row in failures if is_current(row)]:
         # Without the cluster's DNS, clients can't reach any Service.
-        current.sort(key=lambda row: row.service != "kube-system/kube-dns")
+        current.sort(key=lambda row: (row.service != "kube-system/kube-dns", "*" in row.service))
         names = unique(row.service for row in current)
-        detail = _reason_text(current)
-        yield Statement(Rank.OUTAGE, "connections fail to", names, noun="Service", detail=detail)
+        text = "connections fail to" + (" at least" if has_wildcard(names) else "")
+        yield Statement(Rank.OUTAGE, text, names, noun="Service", detail=_reason_text(current))
     elif failures:
         count = sum(row.connections for row in failures)
         age = format_age(min(row.idle for row in failures))
@@ -164,11 +169,18 @@ def failure_statements(rows: Sequence[FailureCount]) -> Iterator[Statement]:
         )
 
     for reason, missing in _MISSING.items():
-        if calls := [row for row in rows if row.reason == reason and is_current(row)]:
-            is_persistent = any(row.age - row.idle >= _PERSISTENT_SECONDS for row in calls)
-            names = unique(f"{row.service} {row.port}" for row in calls)
-            rank = Rank.PROBLEM if is_persistent else Rank.NOTE
-            yield Statement(rank, "nothing serves calls to", names, missing)
+        calls = [row for row in rows if row.reason == reason]
+        persistent = [row for row in calls if row.age - row.idle >= _PERSISTENT_SECONDS]
+        rank = Rank.PROBLEM if persistent else Rank.NOTE
+        if shown := list(filter(is_current, persistent or calls)):
+            yield Statement(rank, "nothing serves calls to", _ports(shown), missing)
+        elif persistent:  # a quiet client, between two of its calls
+            age = format_age(min(row.idle for row in persistent))
+            yield Statement(rank, "calls to", _ports(persistent), f"failed {age} ago {missing}")
+
+
+def _ports(rows: Iterable[FailureCount]) -> list[str]:
+    return unique(f"{row.service} {row.port}" for row in rows)
 
 
 def _reason_text(rows: Sequence[FailureCount]) -> str:

@@ -334,3 +334,14 @@ def test_namespace_without_services_is_verified(cluster: ExecCluster, forbidden:
     cluster.forbidden = forbidden
 
     assert kubectl_onenth(cluster, "verify", "-n", "empty").exit_code == 0
+
+
+def test_a_new_node_on_which_the_command_fails_is_not_called_unresponsive(
+    cluster: ExecCluster,
+) -> None:
+    output = CommandOutput(2, stderr=b"Error: the agent is not listening")
+    cluster.reset([FakeNode("new", lambda _: output, is_node_ready=False)])
+
+    line = kubectl_onenth(cluster, "status").stdout.splitlines()[0]
+
+    assert line == "could not check new: the command failed: the agent is not listening"

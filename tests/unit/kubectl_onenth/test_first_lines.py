@@ -96,6 +96,11 @@ def forbidden(*_, **__):
             id="a Service is deleted",
         ),
         pytest.param(
+            failing("10.96.0.9", "unallocated_ip", age=600, idle=20),
+            "calls to 10.96.0.9 80/TCP failed 20s ago (no such Service)",
+            id="a deleted Service is called every 30 s",
+        ),
+        pytest.param(
             failing("kube-system/kube-dns", "unanswered", port="53/UDP", hint=POLICY_HINT),
             "connections fail to kube-system/kube-dns: no reply",
             id="UDP is dropped between the nodes",
@@ -141,6 +146,12 @@ def test_an_outage_that_has_ended_leaves_the_cluster_healthy():
 def test_fifty_failing_services_are_counted():
     line = status(a=agent(*(failing(f"shop/s{n}") for n in range(50)))).verdict
     assert line == "connections fail to shop/s0, shop/s1, shop/s2 and 47 more: no ready endpoints"
+
+
+def test_the_count_is_a_lower_bound_if_a_node_could_not_list_every_service():
+    failures = failing("shop/*", connections=900), *(failing(f"shop/s{n}") for n in range(20))
+    line = status(a=agent(*failures)).verdict
+    assert line.startswith("connections fail to at least shop/s0, shop/s1, shop/s2 and 18 more")
 
 
 def test_disabled_forwarding_comes_before_the_failures_that_it_causes():
@@ -278,10 +289,32 @@ def test_an_unrelated_outage_follows_a_nodes_failures():
         pytest.param(
             [unanswered(n, "a", "abc"[n], hint=POLICY_HINT) for n in range(3)], id="a policy"
         ),
+        pytest.param(
+            [failing(f"shop/s{n}", "refused", clients=(f"10.1.1.{n}",)) for n in range(3)],
+            id="one namespace's servers refuse",
+        ),
+        pytest.param(
+            [unanswered(n, "a", "abc"[n]) for n in range(3)]
+            + [failing(f"shop/s{n}") for n in range(3)],
+            id="the pods keep crashing",
+        ),
     ],
 )
 def test_no_node_is_named_if_something_else_explains_the_failures(failures):
     assert status(a=agent(*failures)).verdict.startswith("connections fail to shop/s")
+
+
+def test_one_silent_pod_with_two_ips_is_not_blamed_on_its_node():
+    ips = "10.1.2.50", "fd00::50"
+    pods = [msgspec.convert(pod("gateway", "b", *ips), PodObject)]
+    a, c = (agent(*(unanswered(n, x, "b", endpoints=ips) for n in range(3))) for x in "ac")
+    line = status(a=a, c=c, list_pods=lambda *_, **__: pods).verdict
+    assert line.startswith("connections fail to shop/s0")
+
+
+def test_without_permission_to_list_pods_the_clients_node_is_not_blamed():
+    a = agent(*(unanswered(n, "a", "b") for n in range(3)))
+    assert status(a=a, list_pods=forbidden).verdict.startswith("connections fail to shop/s0")
 
 
 def test_without_permission_to_list_pods_the_failures_keep_their_ips():
