@@ -18,6 +18,7 @@ from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import FailoverCondition, ProxyCondition
 from agent.report.status.document import OtherNodes, QuarantinedService, UnprotectedNodes
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.kubectl_onenth.exec_cluster import ExecCluster, FakeNode, namespace_object
 from tests.support.kubectl_onenth.plugin import (
     agent_status,
