@@ -81,7 +81,7 @@ def test_a_dead_node_that_is_ejected_is_named_and_is_no_failure(
         line, status = explain(cluster, FROM_POD)
         gets = cluster.outcomes(scene, "client", WEB, is_patient=True)
 
-    ejection = "n3 is unreachable, so connections go to the other endpoints"
+    ejection = "n3 is unreachable from n1, so connections go to the other endpoints"
     assert (gets, line, status) == ({"works"}, f"{ejection}; otherwise connections pass", 0)
 
 
