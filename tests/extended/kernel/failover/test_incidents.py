@@ -5,6 +5,7 @@ concurrently. ``test_counting.py`` tests the exact numbers.
 """
 
 import functools
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -30,6 +31,8 @@ class Cluster(FailoverCluster):
     def _start(self) -> None:
         super()._start()
         self._cached_status = functools.lru_cache(1)(lambda _second: self.status())
+        # Of concurrent calls, the cache could keep an older status than a scenario has seen.
+        self._polling = threading.Lock()
         # This comes after the agent's start, so that the table has to follow a change.
         self.api.put(objects.service_cidr("kubernetes", *SERVICE_CIDRS))
         if self._backend == NFTABLES:
@@ -43,7 +46,8 @@ class Cluster(FailoverCluster):
     def listed(self, service: Service | str) -> dict[str, Any]:
         """Return the entries for a Service or an unallocated IP, by reason."""
         name = service if isinstance(service, str) else f"{service.namespace}/{service.name}"
-        rows = self._cached_status(int(time.monotonic()))["failingServices"]
+        with self._polling:
+            rows = self._cached_status(int(time.monotonic()))["failingServices"]
         return {row["reason"]: row for row in rows if row["service"] == name}
 
     def fail_until_listed(

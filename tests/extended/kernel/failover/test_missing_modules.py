@@ -90,6 +90,19 @@ def test_ejection_works_without_reset_support(tmp_path: Path, missing: str) -> N
         assert missing in warning["reason"]
 
 
+def test_connections_are_retried_instead_of_skipping_without_reject(tmp_path: Path) -> None:
+    with FailoverCluster("nft", "eject", prefix=without(tmp_path, "reject")) as cluster:
+        silent, healthy = endpoints = cluster.endpoints(2)
+        service = cluster.service(endpoints, algorithm="round-robin")
+        cluster.select(service, silent)
+        silent.die()
+
+        # The first connections wait a second, so the others would skip the silent endpoint.
+        outcomes = cluster.outcomes(service, 10) + cluster.outcomes(service, 10)
+
+        assert (outcomes, len(silent.connects)) == ({healthy.ip: 20}, 20)
+
+
 @pytest.mark.parametrize(
     ("features", "expression"),
     [("numgen", "numgen random mod 5"), ("timeout hash", "jhash ct original ip")],
