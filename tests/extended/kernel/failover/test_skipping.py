@@ -388,6 +388,26 @@ def skipped_syn_does_not_make_a_node_suspect(cluster: FailoverCluster) -> None:
     assert not re.search(rf"{silent.ip}\b", cluster.nft(f"list set {TABLE} unresponsive"))
 
 
+@scenarios.add()
+def query_does_not_replace_a_suspect_that_was_just_replaced(cluster: FailoverCluster) -> None:
+    """Otherwise, a busy client's deleted elements would keep the kernel rehashing the map."""
+    endpoints = one_silent(cluster)
+    endpoints[1].die()
+    caller = Caller(cluster, endpoints, udp=True)
+    cluster.add_element(
+        "just-suspected", *caller.service.address(), cluster.testbed.pods[1].ips[V4]
+    )
+
+    def suspects() -> set[Endpoint]:
+        listing = cluster.nft(f"list map {TABLE} dns-suspects")
+        return {each for each in endpoints if re.search(rf"{each.ip}\b", listing)}
+
+    caller.meet()
+    (other,) = set(endpoints) - suspects()
+    until(lambda: caller.call(1)[other])
+    assert suspects() == set(endpoints) - {other}
+
+
 @pytest.fixture(scope="module")
 def check(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
     return scenarios.results(request)
