@@ -6,6 +6,7 @@ The firewall runs on node n2, which has one of shop/web's two pods. The client i
 import contextlib
 import itertools
 import json
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -87,7 +88,8 @@ def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
         assert works(cluster, "client", is_patient=True)
         assert works(cluster, "ext", is_patient=True)
         assert findings(cluster) == []
-        assert "connections pass" in verdict(cluster, "client")
+        # The line also mentions the earlier failures, if the agent has counted them.
+        assert re.search("connections pass|probes get through now", verdict(cluster, "client"))
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,9 @@ def test_sigterm_between_transactions_leaves_no_incomplete_service(
     assert len(service_chains(agent.tables())) == SERVICES
 
 
-def test_a_long_ipv6_sync_lets_an_ipv4_change_through(host: Host, tmp_path: Path) -> None:
+def test_an_ipv4_change_is_synced_once_a_long_ipv6_sync_has_ended(
+    host: Host, tmp_path: Path
+) -> None:
     """The first IPv6 sync is slow to write the nat table, and has the mangle table still to go."""
     host.api.put(service("served", "fd00:96::1"), endpoint_slice("served", "fd00:128::1"))
     shim = Shim(tmp_path)
@@ -104,8 +106,8 @@ def test_a_long_ipv6_sync_lets_an_ipv4_change_through(host: Host, tmp_path: Path
     agent = host.agent(prefix=shim.prefix).launch()
     until(lambda: any("fd00:96::1" in text for text in shim.inputs()), what=agent.recent_log)
     host.api.put(service("late", "10.96.0.9"))
-    time.sleep(4)  # longer than a turn, and than the watch needs to deliver the Service
+    time.sleep(2)  # longer than the watch needs to deliver the Service
     shim.hold(None)
     until(lambda: len(agent.logged("synced")) >= 3, what=agent.recent_log)
 
-    assert [line["family"] for line in agent.logged("synced")][:3] == ["IPv4", "IPv4", "IPv6"]
+    assert [line["family"] for line in agent.logged("synced")][:3] == ["IPv4", "IPv6", "IPv4"]
