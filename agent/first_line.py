@@ -27,6 +27,8 @@ class Rank(enum.IntEnum):
     OUTAGE = enum.auto()
     #: A fault that isn't known to make any connection fail.
     PROBLEM = enum.auto()
+    #: Connections that failed within the last minute, but don't now.
+    RECENT = enum.auto()
     #: Something that couldn't be checked, and may be broken.
     UNKNOWN = enum.auto()
     #: Something that doesn't contradict "healthy", such as an outage that has ended.

@@ -172,7 +172,7 @@ def _check_forwarding(
     family: Family, source: str, interface: str, destination: str
 ) -> Iterator[Finding]:
     """Check the forwarding and rp_filter sysctls for a packet that arrives on ``interface``."""
-    effect = "this node does not forward packets"
+    effect = "packets are not forwarded"
     if family is Family.V6:
         # IPv6 forwarding is global, but since Linux 6.17 it can be forced on per interface.
         name = "net/ipv6/conf/all/forwarding"

@@ -161,7 +161,7 @@ def failure_statements(rows: Sequence[FailureCount]) -> Iterator[Statement]:
         count = sum(row.connections for row in failures)
         age = format_age(min(row.idle for row in failures))
         yield Statement(
-            Rank.PROBLEM,
+            Rank.RECENT,
             f"{pluralize(count, 'connection')} to",
             unique(row.service for row in failures),
             f"failed {age} ago" if count == 1 else f"failed, the last {age} ago",

@@ -34,7 +34,9 @@ def check_ignored_addresses(facts: Facts) -> Iterator[Conclusion]:
     pairs = unique((node, each.problem) for (node, _), each in differences if each.is_ignored)
     for problem, nodes in group_nodes(pairs).items():
         text, *advice = problem.split(". ", 1)
-        yield Conclusion(text, (*advice, f"It has no rules on {nodes_text(facts, nodes)}."))
+        yield Conclusion(
+            text, (*advice, f"That address is not served on {nodes_text(facts, nodes)}.")
+        )
 
 
 def check_source_ranges(facts: Facts) -> Iterator[Conclusion]:

@@ -109,7 +109,7 @@ def test_coredns_is_scaled_to_zero(shop: Shop) -> None:
 
 
 def test_ip_forward_is_off(shop: Shop) -> None:
-    text = "this node does not forward packets: net/ipv4/ip_forward is 0"
+    text = "packets are not forwarded: net/ipv4/ip_forward is 0"
     finding = Finding(kind=FindingKind.KERNEL_SETTING, family=Family.V4, text=text)
     shop.report_fields = {"node-2": {"findings": (finding,)}}
 

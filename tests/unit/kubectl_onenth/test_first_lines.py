@@ -11,7 +11,7 @@ from agent.errors import InspectionError
 from agent.first_line import MAX_CHARS
 from agent.report.checks.findings import Finding, FindingKind
 from agent.report.conditions import FailoverCondition, ProxyCondition
-from agent.report.status.document import POLICY_HINT, OtherNodes
+from agent.report.status.document import POLICY_HINT, OtherNodes, UnservedPart
 from kubectl_onenth.objects.nodes import ClusterNode
 from kubectl_onenth.objects.pod_object import PodObject
 from kubectl_onenth.reports.pod_names import PodNames
@@ -26,7 +26,7 @@ from tests.support.report.failures import failing
 SILENT = timed_out(8)
 FORWARDING = Finding(
     kind=FindingKind.KERNEL_SETTING,
-    text="this node does not forward packets: net/ipv4/ip_forward is 0",
+    text="packets are not forwarded: net/ipv4/ip_forward is 0",
     expected="1",
 )
 PODS = [
@@ -158,7 +158,9 @@ def test_disabled_forwarding_comes_before_the_failures_that_it_causes():
     conditions = active(ProxyCondition.KERNEL_PROBLEM, problem=FORWARDING.message)
     failures = [unanswered(index, "a", "b") for index in range(5)]
     line = status(a=agent(*failures), b=agent(conditions=conditions)).verdict
-    assert line == f"{FORWARDING.text} on b; connections fail to shop/s0, shop/s1 and 3 more"
+    assert (
+        line == f"{FORWARDING.text} on b; connections fail to shop/s0, shop/s1, shop/s2 and 2 more"
+    )
 
 
 def test_a_removed_role_is_one_problem_however_long_each_agent_has_had_it():
@@ -348,3 +350,12 @@ def test_verify_names_a_dead_node():
 def test_verify_does_not_pass_an_agent_whose_problem_is_only_a_warning():
     a = NodeVerification((), conditions=active(ProxyCondition.CHANGES_OVERDUE))
     assert verify("", a=a).verdict.startswith("changes have been pending for too long on a")
+
+
+def test_a_current_problem_comes_before_failures_that_have_stopped():
+    part = UnservedPart(object="shop/edge", subject="198.51.100.7", reason="it isn't allowed")
+    node = replace(agent(failing("shop/web", "refused", age=50, idle=25)), unserved=(part,))
+
+    assert status(a=node).verdict == (
+        "not served: 198.51.100.7 of shop/edge; 30 connections to shop/web failed, the last 25s ago"
+    )
