@@ -45,7 +45,7 @@ class Scale:
         churn_seconds: How long ``bench.cases.churn`` and ``bench.cases.sizing`` change endpoints at
             a steady rate.
         sizing: The numbers of Services in ``bench.cases.sizing``, in ascending order.
-        idle_seconds: How long ``bench.cases.sizing`` measures an idle proxy. In a full run, this is
+        idle_seconds: How long the benchmarks measure an idle proxy. In a full run, this is
             one sync period, so that it includes each proxy's periodic work.
         rounds: The maximum number of batches of UDP flows that ``bench.cases.packets`` sends to
             each kind of destination.
