@@ -46,7 +46,8 @@ def test_a_dead_node_gets_no_connections_until_it_recovers(cluster: FailoverClus
     service = cluster.service([remote, local])
 
     node.die()
-    cluster.wait_ejected(service)
+    # The client that meets the dead node skips its pod for some seconds more, so use another.
+    cluster.wait_ejected(service, path="host cluster-ip")
     assert cluster.outcomes(service, COUNT) == {local.ip: COUNT}
 
     node.recover()
