@@ -7,6 +7,7 @@ import pytest
 from e2e.framework.cluster import Cluster
 from e2e.framework.host import Family, Host
 from e2e.framework.rules import nftables_table, wait_programmed
+from e2e.framework.scenarios import NO_FINDINGS
 from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import wait_equal
 from e2e.framework.traffic import Tally, connect
@@ -133,7 +134,7 @@ def test_verify_passes_on_every_node(cluster: Cluster) -> None:
     for node in cluster.nodes:
         output = cluster.agents.on(node).run("onenth", "verify")
         assert "last heard from the API server" in output
-        assert "no problems found" in output, output
+        assert re.match(NO_FINDINGS, output), output
 
 
 def test_explain_shows_the_probability_of_each_endpoint(cluster: Cluster, service: Service) -> None:
