@@ -8,7 +8,6 @@ import pytest
 
 from e2e.framework.cluster import Cluster
 from e2e.framework.docker import IMAGE
-from e2e.framework.scenarios import NO_FINDINGS
 from e2e.framework.shell import run
 from e2e.framework.workloads import Workload
 from tests.support import programs
@@ -33,6 +32,7 @@ def test_getting_started_commands_work_when_pasted_as_one_block(
     Every connection must succeed, every pod must receive at least one, and ``onenth verify`` must
     find no problems.
     """
+    cluster.agents.wait_until_no_service_fails(cluster.nodes)
     kubeconfig = str(cluster.kubectl.kubeconfig)
     env = {**os.environ, "KUBECONFIG": kubeconfig, "PATH": programs.search_path()}
 
@@ -43,4 +43,4 @@ def test_getting_started_commands_work_when_pasted_as_one_block(
     counts = dict(re.findall(r"^(web-\S+) (\d+)$", output, re.MULTILINE))
     assert set(counts) == web.pod_names(), output
     assert sum(map(int, counts.values())) == 300
-    assert re.search(NO_FINDINGS, output), output
+    assert "\nno problems found" in output, output

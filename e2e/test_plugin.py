@@ -200,8 +200,10 @@ def test_top_sums_the_connections_of_all_nodes(cluster: Cluster, plugin: PluginR
     assert {each["pod"] for each in after} == {pod.name for pod in plugin.pods.values()}
 
 
-def test_verify_finds_no_problems_on_any_node(plugin: PluginRunner) -> None:
+def test_verify_finds_no_problems_on_any_node(cluster: Cluster, plugin: PluginRunner) -> None:
     """The plugin must combine results from nodes with different proxy modes and backends."""
+    cluster.agents.wait_until_no_service_fails(cluster.nodes)
+
     result = plugin("verify", "-A", "--connect")
 
     assert re.match(r"no problems found (in what was checked )?on all 3 nodes\n", result.stdout), (

@@ -7,7 +7,6 @@ import pytest
 from e2e.framework.cluster import Cluster
 from e2e.framework.host import Family, Host
 from e2e.framework.rules import nftables_table, wait_programmed
-from e2e.framework.scenarios import NO_FINDINGS
 from e2e.framework.services import Service, ServicePort, expose
 from e2e.framework.shell import wait_equal
 from e2e.framework.traffic import Tally, connect
@@ -131,10 +130,11 @@ def test_the_api_server_is_reachable_through_its_service(web: Workload) -> None:
 @pytest.mark.usefixtures("service")
 def test_verify_passes_on_every_node(cluster: Cluster) -> None:
     """``onenth verify`` has the agent confirm that its rules are intact and its watches work."""
+    cluster.agents.wait_until_no_service_fails(cluster.nodes)
     for node in cluster.nodes:
         output = cluster.agents.on(node).run("onenth", "verify")
         assert "last heard from the API server" in output
-        assert re.match(NO_FINDINGS, output), output
+        assert "no problems found" in output, output
 
 
 def test_explain_shows_the_probability_of_each_endpoint(cluster: Cluster, service: Service) -> None:

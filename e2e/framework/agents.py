@@ -1,15 +1,16 @@
 """Control the DaemonSet of onenth's node agent, and query the agents' metrics and health."""
 
 import contextlib
+import functools
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from e2e.framework.host import Host, host_port
 from e2e.framework.kubectl import SYSTEM, Kubectl, Object, container_id
-from e2e.framework.shell import wait_for
+from e2e.framework.shell import wait_equal, wait_for
 
 SELECTOR = "app.kubernetes.io/name=onenth"
 METRICS_PORT = 10249
@@ -99,6 +100,18 @@ class Agents:
     def on(self, node: Host) -> Host:
         """Wait until a node's agent pod is ready, and return a Host that runs commands in it."""
         return self._kubectl.host(self._pod(node))
+
+    def wait_until_no_service_fails(self, nodes: Iterable[Host]) -> None:
+        """Wait until the failures that earlier tests provoked have left these nodes' status.
+
+        That takes a quiet minute, during which ``verify`` names them in its first line.
+        """
+
+        def failing(node: Host) -> list[Object]:
+            return json.loads(node.get(METRICS_PORT, "/statusz")[1])["failingServices"]
+
+        for node in nodes:
+            wait_equal(f"no failing Services on {node.name}", functools.partial(failing, node), [])
 
     def metrics_target(self, node: Host) -> str:
         """Return the ``ip:port`` that the PodMonitor would scrape for a node's agent."""

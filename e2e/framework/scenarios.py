@@ -12,10 +12,6 @@ For example, ``host docker push * => digest`` runs the documented ``docker push`
 machine, and expects "digest" in the output.
 """
 
-#: The first line of a ``verify`` that has no findings. For a minute, it names the connections that
-#: an earlier test made fail on the shared cluster, instead of saying that all is well.
-NO_FINDINGS = r"(?m)^(no problems found|connections fail to |[\d,]+ connections? to .* failed)"
-
 _FIRST_SERVICE = """
     host * status daemonset/onenth --timeout=180s
     host kubectl wait * nodes *
