@@ -8,14 +8,12 @@ import sys
 import time
 from collections.abc import Iterator
 
-from bench.harness import objects
+from bench.cases.small_cluster import small_cluster
 from bench.harness.cgroup import Cgroup, missing_cgroup
 from bench.harness.figures import Figure
-from bench.harness.pods import Pods
-from bench.harness.real_cluster import PROXIES, missing_program, real_cluster
+from bench.harness.real_cluster import PROXIES, missing_program
 from bench.harness.scale import Scale
 
-_SERVICES = 100
 #: How many times ``Scale.idle_seconds`` to wait before measuring.
 _SETTLING_PERIODS = 4
 
@@ -25,9 +23,7 @@ def measure(scale: Scale) -> Iterator[Figure]:
     if problem := missing_program() or missing_cgroup():
         sys.stdout.write(f"idle-cpu benchmark skipped: it {problem}\n")
         return
-    with real_cluster(scale.endpoints) as cluster, Pods(cluster.testbed.namespace):
-        cluster.server.create(map(objects.worker, range(objects.WORKERS)))
-        cluster.grow(_SERVICES)
+    with small_cluster(scale) as cluster:
         for mode, name in itertools.product(("iptables", "nftables"), PROXIES):
             cluster.reset_node()
             command = cluster.proxy_command(name, mode)

@@ -4,6 +4,7 @@ The proxies take turns against a real API server, each time in a new cgroup and 
 rules. A start takes only a second, so the results are the medians of several.
 """
 
+import contextlib
 import statistics
 import sys
 import time
@@ -47,14 +48,21 @@ _FIGURES = (
 )
 
 
+@contextlib.contextmanager
+def small_cluster(scale: Scale) -> Iterator[RealCluster]:
+    """Provide a cluster with its other nodes, and 100 Services."""
+    with real_cluster(scale.endpoints) as cluster, Pods(cluster.testbed.namespace):
+        cluster.server.create(map(objects.worker, range(objects.WORKERS)))
+        cluster.grow(_SERVICES)
+        yield cluster
+
+
 def measure(scale: Scale) -> Iterator[Figure]:
     """Yield onenth's costs relative to kube-proxy's, in both modes."""
     if problem := missing_program() or missing_cgroup():
         sys.stdout.write(f"small-cluster benchmark skipped: it {problem}\n")
         return
-    with real_cluster(scale.endpoints) as cluster, Pods(cluster.testbed.namespace):
-        cluster.server.create(map(objects.worker, range(objects.WORKERS)))
-        cluster.grow(_SERVICES)
+    with small_cluster(scale) as cluster:
         for mode in ("iptables", "nftables"):
             # The first round is charged for reading the programs' files, so it doesn't count.
             _, *rounds = (
