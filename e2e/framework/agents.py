@@ -108,7 +108,8 @@ class Agents:
         """
 
         def failing(node: Host) -> list[Object]:
-            return json.loads(node.get(METRICS_PORT, "/statusz")[1])["failingServices"]
+            status = self.on(node).run("onenth", "status", "-o", "json")
+            return json.loads(status)["failingServices"]
 
         for node in nodes:
             wait_equal(f"no failing Services on {node.name}", functools.partial(failing, node), [])
