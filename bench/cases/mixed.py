@@ -88,9 +88,20 @@ def measure(mode: str, scale: Scale) -> Iterator[Figure]:
         for start, size in itertools.pairwise((0, *_SIZES)):
             _create(cluster, workloads[start:size])
             for name in PROXIES:
-                with Cgroup() as cgroup:
-                    costs[size, name] = _Trial(cluster, cgroup, name, mode, new_pods).run()
+                costs[size, name] = _measure_proxy(cluster, name, mode, new_pods)
             yield from _figures(mode, size, costs)
+
+
+def _measure_proxy(cluster: RealCluster, name: str, mode: str, new_pods: Iterator[int]) -> Costs:
+    """Give a proxy its turn. If kube-proxy is too slow to finish it, return no costs."""
+    with Cgroup() as cgroup:
+        try:
+            return _Trial(cluster, cgroup, name, mode, new_pods).run()
+        except TimeoutError as error:
+            if name == ONENTH:
+                raise
+            sys.stdout.write(f"mixed-{mode} benchmark can't compare the proxies: {error}\n")
+            return {}
 
 
 def _prepare_node(cluster: RealCluster) -> None:
