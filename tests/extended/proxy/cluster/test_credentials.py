@@ -314,7 +314,7 @@ def test_rejected_credentials_are_logged_as_errors(
     server.put(service("late", "10.96.0.1"))
     sink.wait(lambda: sink.names() == {"late"})
     source.stop()
-    denied = [entry["log_level"] for entry in logs if "401" in entry.get("error", "")]
+    denied = [entry["log_level"] for entry in logs if "Unauthorized" in entry.get("error", "")]
 
     assert set(denied) == {"error"}
 
