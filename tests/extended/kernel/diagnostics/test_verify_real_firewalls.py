@@ -18,6 +18,10 @@ from tests.support.kubectl_onenth.scene import NODES, WEB_IP, Scene, node_ip
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.neighbors import Firewall, Neighbors, Networks
 
+# Each of the guide's dozens of firewall-cmd calls starts Python. Beside the other workers, that can
+# take over five minutes.
+pytestmark = pytest.mark.timeout(900)
+
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"
 LB_CIDR = "198.51.100.0/28"

@@ -20,6 +20,10 @@ from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, NODE, OTHER_NODE, TARGET
 from tests.support.wait import until
 
+# Each of the guide's dozens of firewall-cmd calls starts Python. Beside the other workers, that can
+# take over five minutes.
+pytestmark = pytest.mark.timeout(900)
+
 #: The node CIDRs cover both nodes, but not the external client, which is also the load balancer.
 NETWORKS = (
     Networks("ipv4", CLUSTER_CIDRS[0], "192.168.0.2/31", CLIENT_IPS[0]),
